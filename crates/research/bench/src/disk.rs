@@ -71,6 +71,19 @@ pub(crate) fn time_direct_read(directory: &Path) -> Result<(u64, f64)> {
     Ok((bytes, started.elapsed().as_secs_f64()))
 }
 
+/// Returns the time in seconds to read the first `bytes` of the file at `path` with direct I/O,
+/// into memory that has not been touched. `bytes` must be a multiple of [`ALIGNMENT`].
+pub(crate) fn time_read_into_memory(path: &Path, bytes: u64) -> Result<f64> {
+    let started = Instant::now();
+    let mut memory = vec![0; bytes as usize + ALIGNMENT];
+    let begin = memory.as_ptr().align_offset(ALIGNMENT);
+    let mut file = open_direct(OpenOptions::new().read(true), path)?;
+    for chunk in memory[begin..][..bytes as usize].chunks_mut(CHUNK_BYTES) {
+        file.read_exact(chunk)?;
+    }
+    Ok(started.elapsed().as_secs_f64())
+}
+
 /// Lists the files in `directory`, recursively.
 pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();

@@ -29,14 +29,21 @@ mod threads;
 mod timing;
 mod transport;
 
+use std::process::ExitCode;
+
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 
 use benchmarks::{BENCHMARKS, select_benchmarks};
-use measurement::{MARKDOWN_HEADER, Measurement};
+use measurement::{MARKDOWN_HEADER, Measurement, Target};
 use timing::{Plan, Scale};
 
+/// The exit code if all benchmarks have run, but a required figure is missed.
+const EXIT_REQUIREMENT_MISSED: u8 = 3;
+
 /// Benchmark Plurix against baselines measured on this machine.
+///
+/// Exits with 3 if a required figure is missed, except with `--scale quick`.
 #[derive(Debug, Parser)]
 #[command(name = "plurix-bench", version)]
 struct Cli {
@@ -82,36 +89,31 @@ enum Command {
     },
 }
 
-fn main() -> Result<()> {
+fn main() -> Result<ExitCode> {
     let cli = Cli::parse();
     match cli.command {
         Some(Command::List) => {
             for benchmark in BENCHMARKS {
                 println!("{:<31} {}", benchmark.name, benchmark.description);
             }
-            Ok(())
         }
-        Some(Command::Helper { role }) => serde_json::from_str::<roles::Role>(&role)?.run(),
-        Some(Command::Page(options)) => page::generate(&options),
-        None => measure(&cli.measure),
+        Some(Command::Helper { role }) => serde_json::from_str::<roles::Role>(&role)?.run()?,
+        Some(Command::Page(options)) => page::generate(&options)?,
+        None => return measure(&cli.measure),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-fn measure(args: &MeasureArgs) -> Result<()> {
+fn measure(args: &MeasureArgs) -> Result<ExitCode> {
     let (selected, plan) = (select_benchmarks(&args.names)?, args.plan());
-    if args.rows {
-        for benchmark in selected {
-            for measurement in (benchmark.run)(&plan)? {
-                println!("{}", measurement.markdown_row());
-            }
+    let mut machine = None;
+    if !args.rows {
+        let machine = machine.insert(machine::Machine::detect()?);
+        if !args.json {
+            println!("{machine}\n\n{MARKDOWN_HEADER}");
         }
-        return Ok(());
+        machine::prefault_memory(plan.prefault_bytes);
     }
-    let machine = machine::Machine::detect()?;
-    if !args.json {
-        println!("{machine}\n\n{MARKDOWN_HEADER}");
-    }
-    machine::prefault_memory(plan.prefault_bytes);
     let mut measurements = Vec::new();
     for benchmark in selected {
         for measurement in (benchmark.run)(&plan)? {
@@ -121,17 +123,25 @@ fn measure(args: &MeasureArgs) -> Result<()> {
             measurements.push(measurement);
         }
     }
+    let missed_requirements = names_that_miss(&measurements, |it| it.requirement);
+    let missed_goals = names_that_miss(&measurements, |it| it.goal);
     if args.json {
         let report = serde_json::json!({
             "machine": machine,
             "scale": args.scale,
             "measurements": measurements,
+            "missed_requirements": missed_requirements,
+            "missed_goals": missed_goals,
         });
         println!("{}", serde_json::to_string_pretty(&report)?);
-    } else {
-        print_summary(&measurements);
+    } else if !args.rows {
+        println!("\nrequirements missed: {}", list(&missed_requirements));
+        println!("goals missed: {}", list(&missed_goals));
     }
-    Ok(())
+    if missed_requirements.is_empty() || args.scale == Scale::Quick {
+        return Ok(ExitCode::SUCCESS);
+    }
+    Ok(EXIT_REQUIREMENT_MISSED.into())
 }
 
 impl MeasureArgs {
@@ -141,19 +151,24 @@ impl MeasureArgs {
             plan.heap_pages = (mib << 20) / plurix_wire::PAGE_BYTES as u64;
         }
         if let Some(pairs) = self.pairs {
-            (plan.pairs, plan.program_pairs) = (pairs as usize, pairs as usize);
+            plan.pairs = pairs as usize;
+            plan.program_pairs = plan.pairs;
+            plan.required_pairs = plan.pairs;
         }
         plan
     }
 }
 
-fn print_summary(measurements: &[Measurement]) {
-    let is_missed = |it: &&Measurement| it.target_met == Some(false);
+/// Returns the names of the `measurements` that miss the selected `target`.
+fn names_that_miss(measurements: &[Measurement], target: fn(&Measurement) -> Target) -> Vec<&str> {
+    let is_missed = |it: &&Measurement| it.meets(target(it)) == Some(false);
     let missed = measurements.iter().filter(is_missed);
-    let missed: Vec<&str> = missed.map(|it| it.name.as_str()).collect();
-    if missed.is_empty() {
-        println!("\nall measured targets were met");
-    } else {
-        println!("\ntargets missed: {}", missed.join(", "));
+    missed.map(|it| it.name.as_str()).collect()
+}
+
+fn list(names: &[&str]) -> String {
+    match names {
+        [] => "none".to_owned(),
+        names => names.join(", "),
     }
 }

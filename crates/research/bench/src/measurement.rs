@@ -50,7 +50,7 @@ pub(crate) fn median(samples: impl IntoIterator<Item = f64>) -> f64 {
     Percentiles::from_samples(samples.into_iter().collect()).median
 }
 
-/// Performance target for the median of a measurement.
+/// A bound for the median of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Target {
@@ -92,13 +92,14 @@ pub(crate) struct Measurement {
     pub(crate) ratio: Option<Percentiles>,
     /// Value minus baseline, computed per round.
     pub(crate) excess: Option<Percentiles>,
-    pub(crate) target: Target,
-    /// Whether the median meets the target. `None` without a target, or if its baseline is missing.
-    pub(crate) target_met: Option<bool>,
+    /// The bound that the project has committed to. Missing it fails the benchmark.
+    pub(crate) requirement: Target,
+    /// The bound that the project aims for.
+    pub(crate) goal: Target,
 }
 
 impl Measurement {
-    /// Creates a measurement without a baseline or target.
+    /// Creates a measurement without a baseline or targets.
     pub(crate) fn new(
         name: impl Into<String>,
         description: impl Into<String>,
@@ -113,8 +114,8 @@ impl Measurement {
             baseline: None,
             ratio: None,
             excess: None,
-            target: Target::None,
-            target_met: None,
+            requirement: Target::None,
+            goal: Target::None,
         }
     }
 
@@ -140,19 +141,27 @@ impl Measurement {
         }
     }
 
-    /// Sets the target and evaluates it.
-    pub(crate) fn target(mut self, target: Target) -> Self {
+    pub(crate) fn requirement(mut self, requirement: Target) -> Self {
+        self.requirement = requirement;
+        self
+    }
+
+    pub(crate) fn goal(mut self, goal: Target) -> Self {
+        self.goal = goal;
+        self
+    }
+
+    /// Returns whether the median meets `target`, or `None` without a target or its baseline.
+    pub(crate) fn meets(&self, target: Target) -> Option<bool> {
         let ratio = self.ratio.map(|ratio| ratio.median);
-        self.target = target;
-        self.target_met = match target {
+        match target {
             Target::ValueAtMost(max) => Some(self.value.median <= max),
             Target::ValueAtLeast(min) => Some(self.value.median >= min),
             Target::RatioAtMost(max) => ratio.map(|ratio| ratio <= max),
             Target::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
             Target::ExcessAtMost(max) => self.excess.map(|excess| excess.median <= max),
             Target::None => None,
-        };
-        self
+        }
     }
 
     /// Formats the measurement as a row for the table that [`MARKDOWN_HEADER`] starts.
@@ -162,19 +171,24 @@ impl Measurement {
             format!("{value} {} ({})", self.unit, baseline.description)
         });
         let ratio = self.ratio.map(|it| it.formatted()).unwrap_or_default();
-        let target = match self.target_met {
-            Some(true) => self.target_text(),
-            Some(false) => format!("{} (**missed**)", self.target_text()),
-            None => String::new(),
+        let describe = |(kind, target)| {
+            let verdict = if self.meets(target)? {
+                ""
+            } else {
+                " (**missed**)"
+            };
+            Some(format!("{kind} {}{verdict}", self.target_text(target)))
         };
+        let targets = [("required", self.requirement), ("goal", self.goal)];
+        let target = Vec::from_iter(targets.into_iter().filter_map(describe)).join("; ");
         let (name, description, unit) = (&self.name, &self.description, self.unit);
         let value = self.value.formatted();
         format!("| `{name}`: {description} | {value} {unit} | {baseline} | {ratio} | {target} |")
     }
 
-    fn target_text(&self) -> String {
+    fn target_text(&self, target: Target) -> String {
         let unit = self.unit;
-        match self.target {
+        match target {
             Target::ValueAtMost(max) => format!("≤ {} {unit}", format_number(max)),
             Target::ValueAtLeast(min) => format!("≥ {} {unit}", format_number(min)),
             Target::RatioAtMost(max) => format!("≤ {max} × baseline"),
@@ -218,27 +232,33 @@ mod tests {
     fn ratio_is_computed_per_round() {
         // The machine is twice as slow in the second round, which must not affect the ratio.
         let rounds = [(3.0, 2.0), (6.0, 4.0), (3.0, 2.0)];
-        let measurement = Measurement::with_baseline("n", "w", "µs", "f", &rounds)
-            .target(Target::RatioAtMost(1.5));
+        let measurement = Measurement::with_baseline("n", "w", "µs", "f", &rounds);
         let ratio = measurement.ratio.unwrap();
         assert_eq!((ratio.p10, ratio.p90), (1.5, 1.5));
-        assert_eq!(measurement.target_met, Some(true));
+        assert_eq!(measurement.meets(Target::RatioAtMost(1.5)), Some(true));
     }
 
     #[test]
     fn ratio_target_without_baseline_is_undecided() {
-        let measurement =
-            Measurement::new("n", "w", "1/s", vec![1.0]).target(Target::RatioAtLeast(3.0));
-        assert_eq!(measurement.target_met, None);
+        let measurement = Measurement::new("n", "w", "1/s", vec![1.0]);
+        assert_eq!(measurement.meets(Target::RatioAtLeast(3.0)), None);
     }
 
     #[test]
     fn excess_is_computed_per_round() {
         let rounds = [(3.0, 2.0), (6.0, 5.5), (3.0, 1.0)];
-        let measurement = Measurement::with_baseline("n", "w", "ms", "f", &rounds)
-            .target(Target::ExcessAtMost(1.0));
+        let measurement = Measurement::with_baseline("n", "w", "ms", "f", &rounds);
         assert_eq!(measurement.excess.map(|excess| excess.median), Some(1.0));
-        assert_eq!(measurement.target_met, Some(true));
+        assert_eq!(measurement.meets(Target::ExcessAtMost(1.0)), Some(true));
+    }
+
+    #[test]
+    fn a_row_distinguishes_the_requirement_from_the_goal() {
+        let measurement = Measurement::new("n", "w", "s", vec![2.0])
+            .requirement(Target::ValueAtMost(3.0))
+            .goal(Target::ValueAtMost(1.0));
+        let expected = "| required ≤ 3.00 s; goal ≤ 1.00 s (**missed**) |";
+        assert!(measurement.markdown_row().ends_with(expected));
     }
 
     #[test]

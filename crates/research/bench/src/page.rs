@@ -9,6 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize as _;
 
+use crate::EXIT_REQUIREMENT_MISSED;
 use crate::benchmarks::{Benchmark, select_benchmarks};
 use crate::machine::{Machine, prefault_memory};
 use crate::measurement::MARKDOWN_HEADER;
@@ -26,17 +27,18 @@ const INTRODUCTION: &str = "\
 
 ![Ten results, as ratios to native runs and to peers](guide/images/benchmarks.svg)
 
-A separate page has a [comparison with DMTCP](guide/reference/dmtcp.md). The tables below have all
-measurements, and mark the targets that are missed.
+The tables below have all measurements. A *required* figure is one that the project has committed
+to, and the benchmark command fails if it is missed. A *goal* is only an aim. The guide summarizes
+the [comparison with DMTCP](guide/reference/dmtcp.md).
 
 ## Method
 
 This page is generated from one run of `cargo xtask bench`. Add `--scale full` for more rounds and
 a larger heap, or `--profile dev` to reuse the development build, which has assertions enabled and
 is slower than the default `dist` profile. `cargo xtask bench NAME...` updates only the rows of the
-named benchmarks, which then state their own commit. The `team-checkpoint-slowdown-*`,
-`executable-speed`, `executable-jobs` and `executable-writes` benchmarks take minutes, and run only if named.
-Afterward, rebuild the charts from [their source](guide/images/benchmarks.typ).
+named benchmarks, which then state their own commit. `plurix-bench list` shows which benchmarks take
+minutes, and run only if named. Afterward, rebuild the charts from
+[their source](guide/images/benchmarks.typ).
 
 Values and ratios are medians over the rounds, with the 10th and 90th percentiles in parentheses.
 The baseline is a limit of the machine or a competing system, measured in alternating rounds. The
@@ -59,7 +61,8 @@ pub(crate) struct Options {
     out: PathBuf,
 }
 
-/// Runs the benchmarks and writes the page. Fails at the end if any benchmark has failed.
+/// Runs the benchmarks and writes the page. Fails at the end if any benchmark has failed, or has
+/// missed a requirement.
 pub(crate) fn generate(options: &Options) -> Result<()> {
     let selected = select_benchmarks(&options.names)?;
     let scale = String::deserialize(serde_json::to_value(options.scale)?)?;
@@ -100,7 +103,10 @@ pub(crate) fn generate(options: &Options) -> Result<()> {
         written.with_context(|| format!("cannot write {}", options.out.display()))?;
     }
     let names = failed.join(", ");
-    ensure!(failed.is_empty(), "failed benchmarks: {names}");
+    ensure!(
+        failed.is_empty(),
+        "benchmarks that have failed or missed a requirement: {names}"
+    );
     Ok(())
 }
 
@@ -124,7 +130,7 @@ fn merge_rows(page: &str, benchmark: &Benchmark, rows: Vec<String>) -> String {
 }
 
 /// Runs `benchmark` and appends its table rows to `page`, including a row for each part that could
-/// not run. Returns whether the benchmark succeeded.
+/// not run. Returns whether the benchmark has succeeded and met its requirements.
 fn append_rows(
     page: &mut String,
     benchmark: &Benchmark,
@@ -150,6 +156,7 @@ fn append_rows(
     eprint!("{errors}");
     let failure = match status.code() {
         Some(0) => None,
+        Some(code) if code == i32::from(EXIT_REQUIREMENT_MISSED) => None,
         Some(EXIT_TIMED_OUT) => Some(format!("timed out after {limit_s} s")),
         _ => {
             let error = errors.lines().find_map(|line| line.strip_prefix("Error: "));

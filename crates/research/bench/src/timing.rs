@@ -39,6 +39,8 @@ pub(crate) struct Plan {
     pub(crate) pairs: usize,
     /// Number of paired runs in whole-program benchmarks.
     pub(crate) program_pairs: usize,
+    /// Number of paired runs for a figure that has a requirement.
+    pub(crate) required_pairs: usize,
 }
 
 /// Preset for round counts and problem sizes.
@@ -79,6 +81,7 @@ impl Plan {
             heap_pages: (scale.choose(16, 128, 1024) << 20) / PAGE_BYTES as u64,
             pairs: scale.choose(2, 3, 21),
             program_pairs: scale.choose(1, 3, 21),
+            required_pairs: scale.choose(1, 5, 9),
         }
     }
 

@@ -103,7 +103,7 @@ fn repeated_reads(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let baseline = "the same reads from a Vec";
     let description = "tx.get of a cached object";
     let result = Measurement::with_baseline("get", description, "ns", baseline, &rounds);
-    Ok(result.target(Target::ValueAtMost(10.0)))
+    Ok(result.goal(Target::ValueAtMost(10.0)))
 }
 
 fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -128,7 +128,7 @@ fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let baseline = "the same increments in a Vec";
     let result =
         Measurement::with_baseline("get_mut", "repeated tx.get_mut", "ns", baseline, &rounds);
-    Ok(result.target(Target::ValueAtMost(10.0)))
+    Ok(result.goal(Target::ValueAtMost(10.0)))
 }
 
 fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -158,7 +158,7 @@ fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     let description = "first tx.get_mut of a cache line in a cached page";
     let (name, baseline) = ("first-get_mut", "64-byte copy");
     let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
-    Ok(result.target(Target::ValueAtMost(60.0)))
+    Ok(result.goal(Target::ValueAtMost(60.0)))
 }
 
 fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -194,7 +194,7 @@ fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurem
     let description = "read-only transaction with 4 cached reads";
     let (name, baseline) = ("read-only-transaction", "4 reads from a Vec under a mutex");
     let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
-    Ok(result.target(Target::ValueAtMost(200.0)))
+    Ok(result.goal(Target::ValueAtMost(200.0)))
 }
 
 /// Measures borrowing and releasing a slice while several other slices are borrowed.
@@ -220,5 +220,5 @@ pub(crate) fn borrow_slice(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = "borrow and release a slice, with 6 other borrows active";
     let baseline = "lock and unlock a mutex";
     let result = Measurement::with_baseline("borrow-slice", description, "ns", baseline, &rounds);
-    Ok(vec![result.target(Target::ValueAtMost(1_000.0))])
+    Ok(vec![result.goal(Target::ValueAtMost(1_000.0))])
 }

@@ -78,7 +78,7 @@ fn gets(plan: &Plan, size: u64) -> Result<Measurement> {
         format!("HeapMap::get, {size} cached two-word entries, {READS_PER_TX} per transaction");
     let baseline = "HashMap::get, same size";
     let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
-    Ok(result.target(Target::RatioAtMost(5.0)))
+    Ok(result.goal(Target::RatioAtMost(5.0)))
 }
 
 fn inserts_over_shm(plan: &Plan) -> Result<Measurement> {
@@ -120,7 +120,7 @@ fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Resul
     );
     let result =
         Measurement::with_baseline(name, description, "1000/s", "HashMap::insert", &rounds);
-    Ok(result.target(Target::ValueAtLeast(300.0)))
+    Ok(result.goal(Target::ValueAtLeast(300.0)))
 }
 
 /// Measures the restart rate when stations insert and update disjoint keys of one map.
@@ -159,5 +159,5 @@ fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Measurement> {
     );
     let name = format!("map-conflicts-{count}");
     let result = Measurement::new(name, description, "%", restart_rates);
-    Ok(result.target(Target::ValueAtMost(2.0)))
+    Ok(result.goal(Target::ValueAtMost(2.0)))
 }

@@ -69,7 +69,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut measurements = Vec::new();
     for (variant, (name, .., min_ratio)) in VARIANTS.into_iter().enumerate() {
         let result = compare(name, variant, 0, "WATCH, GET");
-        measurements.push(result.target(Target::RatioAtLeast(min_ratio)));
+        measurements.push(result.goal(Target::RatioAtLeast(min_ratio)));
     }
     if redis.is_some() {
         measurements.push(compare("counters-pipelined", 0, 1, "WATCH+GET"));

@@ -66,7 +66,7 @@ fn single_station_latency(plan: &Plan) -> Result<Measurement> {
     let description = "durable commit, one station, shared memory, p50";
     let baseline = "4 KiB overwrite + fdatasync + raw round trip, Unix socket, both spinning";
     let result = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
-    Ok(result.target(Target::RatioAtMost(1.2)))
+    Ok(result.goal(Target::RatioAtMost(1.2)))
 }
 
 fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
@@ -91,7 +91,7 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
         let baseline = "PostgreSQL, serializable, synchronous_commit, pgbench prepared, 16 clients";
         Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
     };
-    Ok(measurement.target(Target::RatioAtLeast(5.0)))
+    Ok(measurement.goal(Target::RatioAtLeast(5.0)))
 }
 
 /// Runs all stations for `round` and returns their total commits per second.

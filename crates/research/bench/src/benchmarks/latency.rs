@@ -94,7 +94,7 @@ fn measure_variants(
                 transport.description()
             );
             let result = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
-            measurements.push(result.target(Target::RatioAtMost(max_ratio(wait_mode))));
+            measurements.push(result.goal(Target::RatioAtMost(max_ratio(wait_mode))));
         }
     }
     Ok(measurements)

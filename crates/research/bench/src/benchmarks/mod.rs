@@ -39,9 +39,14 @@ impl Benchmark {
     /// Returns whether the benchmark takes so long that it runs only if it is named.
     pub(crate) fn is_long(&self) -> bool {
         self.name.starts_with("team-checkpoint-slowdown")
+            || self.name.starts_with("executable-scaling")
             || matches!(
                 self.name,
-                "executable-speed" | "executable-writes" | "executable-jobs"
+                "executable-speed"
+                    | "executable-writes"
+                    | "executable-jobs"
+                    | "executable-resume"
+                    | "dmtcp"
             )
     }
 }
@@ -116,18 +121,28 @@ benchmarks! {
     }
     "Unmodified executables" {
         "executable-speed" executables::speed:
-            "run time with default checkpoints vs. a native run (3 minutes; runs only if named)"
+            "run time with default checkpoints vs. a native run (6 minutes; runs only if named)"
         "executable-startup" executables::startup: "added start-up and exit time"
         "executable-checkpoints" executables::checkpoints: "longest pause and peak memory with 1 GiB"
         "executable-large" executables::large::run: "pause, time to stop and disk space with 4 GiB"
         "executable-jobs" executables::writes::run_jobs:
-            "a parallel build and a pipeline, against native runs (runs only if named)"
+            "a build, pipelines and short threads, against native runs (runs only if named)"
         "executable-writes" executables::writes::run:
             "tools that write files and streams (needs Python; runs only if named)"
         "executable-recovery" executables::recovery: "time from a kill until the program computes again"
         "executable-sharing" executables::trees::sharing: "checkpoint size and memory of forked readers"
         "executable-tree-pause" executables::trees::pause: "longest pause with 32 processes"
         "executable-threads" executables::threads::run: "OpenMP operations across two stations"
+        "executable-resume" executables::resume::incremental:
+            "resume of 4 GiB from 50 checkpoints vs. O_DIRECT reads (runs only if named)"
+        "executable-scaling-memory" executables::resume::scale_memory:
+            "pause, memory and resume with 1 to 16 GiB (runs only if named)"
+        "executable-scaling-processes" executables::resume::scale_processes:
+            "pause, memory and resume with 10 to 1,000 processes (runs only if named)"
+    }
+    "Comparison with DMTCP" {
+        "dmtcp" executables::dmtcp::run:
+            "run time and time to resume of five jobs (20 minutes; runs only if named)"
     }
     "Startup and recovery" {
         "station-startup" recovery::station::startup: "time from spawning a station to its first commit"

@@ -34,7 +34,7 @@ pub(crate) fn raytrace(plan: &Plan) -> Result<Vec<Measurement>> {
     })?;
     let (description, baseline) = ("balls scene, 400 × 400, 2 stations", "1 station");
     let result = Measurement::with_baseline("raytrace", description, "images/s", baseline, &rounds);
-    Ok(vec![result.target(Target::RatioAtLeast(1.85))])
+    Ok(vec![result.goal(Target::RatioAtLeast(1.85))])
 }
 
 /// Measures the slowdown by non-blocking checkpoints, and by checkpoints built from the WAL.
@@ -55,7 +55,7 @@ pub(crate) fn checkpoint_overhead(plan: &Plan) -> Result<Vec<Measurement>> {
             let description = format!("{workload}, one {strategy} checkpoint per second");
             let baseline = "no checkpoints";
             let result = Measurement::with_baseline(name, description, "s", baseline, &rounds);
-            measurements.push(result.target(Target::RatioAtMost(max_ratio)));
+            measurements.push(result.goal(Target::RatioAtMost(max_ratio)));
         }
     }
     Ok(measurements)

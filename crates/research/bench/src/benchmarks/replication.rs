@@ -134,7 +134,7 @@ fn latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     let description = "commit on 2 of 3 page servers, all on this machine, p50";
     let (name, baseline) = ("replicated-commit", format!("2 × {}", echo.description));
     let result = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
-    Ok(result.target(Target::RatioAtMost(1.3)))
+    Ok(result.goal(Target::RatioAtMost(1.3)))
 }
 
 /// Measures the commit latency of one station over emulated links with added delay.
@@ -152,7 +152,7 @@ fn wan_latency(plan: &Plan) -> Result<Measurement> {
     let description = "commit on 2 of 3 page servers, 2 ms round-trip time, p50";
     let (name, baseline) = ("replicated-commit-wan", format!("2 × {}", echo.description));
     let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
-    Ok(result.target(Target::RatioAtMost(1.3)))
+    Ok(result.goal(Target::RatioAtMost(1.3)))
 }
 
 /// Measures the commit throughput of many stations against a standalone page server and Redis with
@@ -183,7 +183,7 @@ fn throughput(plan: &Plan, cluster: &Cluster) -> Result<Vec<Measurement>> {
     let name = "replicated-counters";
     let baseline = "standalone page server";
     let first = compare(name, INCREMENTS, waiting, baseline, standalone);
-    let mut measurements = vec![first.target(Target::RatioAtLeast(0.5))];
+    let mut measurements = vec![first.goal(Target::RatioAtLeast(0.5))];
     if let Some(redis) = rates.get(3) {
         // The comparisons with Redis have no performance target, because Redis does not use a
         // quorum: each increment waits for the only replica.
@@ -224,7 +224,7 @@ fn leader_failover(plan: &Plan, cluster: &mut Cluster) -> Result<Vec<Measurement
         })?;
         let description = format!("leader of three is {how}: time until two stations commit again");
         let result = Measurement::new(name, description, "ms", times);
-        anyhow::Ok(result.target(Target::ValueAtMost(max_ms)))
+        anyhow::Ok(result.goal(Target::ValueAtMost(max_ms)))
     };
     let stopped = "stopped (like a network failure)";
     Ok(vec![

@@ -61,8 +61,8 @@ fn cached(plan: &Plan) -> Result<Vec<Measurement>> {
         Measurement::with_baseline(name, description, "GB/s", "memcpy, same size", rounds)
     };
     Ok(vec![
-        measurement("scan-cached-large", "MiB", &per_mib).target(TARGET),
-        measurement("scan-cached-pages", "page", &per_page).target(TARGET),
+        measurement("scan-cached-large", "MiB", &per_mib).goal(TARGET),
+        measurement("scan-cached-pages", "page", &per_page).goal(TARGET),
     ])
 }
 
@@ -82,7 +82,7 @@ fn cold(plan: &Plan, transport: Transport) -> Result<Measurement> {
     let (heap, transport) = (plan.heap_size_label(), transport.description());
     let description = format!("sequential read of {heap} uncached, {transport}");
     let baseline = format!("raw stream of 64 KiB frames, {transport}");
-    Ok(Measurement::with_baseline(name, description, "GB/s", baseline, &rounds).target(TARGET))
+    Ok(Measurement::with_baseline(name, description, "GB/s", baseline, &rounds).goal(TARGET))
 }
 
 /// Starts a page server on the second CPU and fills its heap with random data.

@@ -57,7 +57,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let baseline = "compare 4 versions, copy the data, store 2 versions";
     let result =
         Measurement::with_baseline("sequencer", description, "commits/s", baseline, &rounds);
-    Ok(vec![result.target(Target::ValueAtLeast(1e6))])
+    Ok(vec![result.goal(Target::ValueAtLeast(1e6))])
 }
 
 /// A leader and the session state of its simulated stations.

@@ -44,7 +44,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let measurement = |name, description, rounds: &[(f64, f64)]| {
         let baseline = "read the WAL files and compute their CRC-32";
         Measurement::with_baseline(name, description, "commits/s", baseline, rounds)
-            .target(Target::ValueAtLeast(1.5e6))
+            .goal(Target::ValueAtLeast(1.5e6))
     };
     let by_store = "replay by the store into a flat buffer";
     let by_leader = "replay by the store and the leader";

@@ -154,6 +154,6 @@ fn measurements(
     if strategy != CheckpointStrategy::NonBlocking {
         return vec![latency, rate, longest];
     }
-    let latency = latency.target(Target::ExcessAtMost(500.0));
-    vec![latency, rate.target(Target::RatioAtLeast(0.9)), longest]
+    let latency = latency.goal(Target::ExcessAtMost(500.0));
+    vec![latency, rate.goal(Target::RatioAtLeast(0.9)), longest]
 }

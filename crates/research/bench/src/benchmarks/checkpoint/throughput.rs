@@ -42,5 +42,5 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = format!("full checkpoint of {heap}, idle cluster");
     let baseline = disk::DIRECT_WRITE;
     let measurement = Measurement::with_baseline(name, description, "MB/s", baseline, &rounds);
-    Ok(vec![measurement.target(Target::RatioAtLeast(0.7))])
+    Ok(vec![measurement.goal(Target::RatioAtLeast(0.7))])
 }

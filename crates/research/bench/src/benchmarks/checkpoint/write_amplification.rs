@@ -42,7 +42,7 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
     let name = format!("checkpoint-write-amplification-{name}");
     let baseline = "size of the changed pages";
     let measurement = Measurement::with_baseline(name, description, "MiB", baseline, &rounds);
-    Ok(measurement.target(Target::RatioAtMost(1.03)))
+    Ok(measurement.goal(Target::RatioAtMost(1.03)))
 }
 
 /// Changes one word in each of `count` distinct random pages.

@@ -40,8 +40,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let stop = result("stop", until_exit, "s", DIRECT_WRITE, &stops);
     let dir = result("dir", "size of `--dir` after the job", "MB", DATA, &left);
     Ok(vec![
-        pause.target(Target::ValueAtMost(50.0)),
-        stop.target(Target::RatioAtMost(1.1)),
-        dir.target(Target::ValueAtMost(10.0)),
+        pause.goal(Target::ValueAtMost(50.0)),
+        stop.goal(Target::RatioAtMost(1.1)),
+        dir.goal(Target::ValueAtMost(10.0)),
     ])
 }

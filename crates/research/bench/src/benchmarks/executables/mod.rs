@@ -1,8 +1,11 @@
 //! Unmodified executables under `plurix run`, against the same executables run natively.
 
+pub(crate) mod dmtcp;
 pub(crate) mod large;
+pub(crate) mod resume;
 pub(crate) mod threads;
 pub(crate) mod trees;
+mod usage;
 pub(crate) mod writes;
 
 use std::fs;
@@ -15,6 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use self::usage::Usage;
 use crate::machine::peak_pss_mb;
 use crate::measurement::{Measurement, Target, format_number, median};
 use crate::plurix_cli::find_executable;
@@ -24,6 +28,9 @@ use crate::timing::{Plan, repeat, seconds_of};
 const NATIVE_PAUSE: &str = "native, at least 2 ms";
 /// Description of the baseline for memory and disk use.
 const DATA: &str = "the program's data";
+
+/// The exit code with which `plurix run` reports that it has taken a final checkpoint.
+const EXIT_STOPPED: i32 = 85;
 
 /// A compiled C program, usually `workload.c`, which documents its arguments and its messages.
 struct Workload {
@@ -37,29 +44,40 @@ impl Workload {
     }
 
     fn compile_source(source: &str, flag: &str) -> Result<Self> {
-        let directory = tempfile::tempdir()?;
-        fs::write(directory.path().join("workload.c"), source)?;
-        let mut compiler = Command::new("cc");
-        compiler.args(["-O2", "-pthread", flag, "-o", "workload", "workload.c"]);
-        let status = compiler.current_dir(&directory).status();
-        ensure!(status.context("cannot run cc")?.success(), "cc failed");
-        let plurix = find_executable()?;
-        Ok(Self { directory, plurix })
+        let workload = Self {
+            directory: tempfile::tempdir()?,
+            plurix: fs::canonicalize(find_executable()?)?,
+        };
+        workload.compile_as("workload", source, flag)?;
+        Ok(workload)
     }
 
-    /// Starts the workload with `arguments`, under `plurix run` if it has `options`.
-    fn start(&self, options: Option<&str>, arguments: &str) -> Result<Run> {
+    /// Compiles `source` to the program `name` in the workload's directory.
+    fn compile_as(&self, name: &str, source: &str, flag: &str) -> Result<()> {
+        fs::write(self.directory.path().join("source.c"), source)?;
+        let mut compiler = Command::new("cc");
+        compiler.args(["-O2", "-pthread", flag, "-o", name, "source.c"]);
+        let status = compiler.current_dir(&self.directory).status();
+        ensure!(status.context("cannot run cc")?.success(), "cc failed");
+        Ok(())
+    }
+
+    /// Returns the command for the workload with `arguments`, under `plurix run` if it has
+    /// `options`.
+    fn command(&self, options: Option<&str>, arguments: &str) -> Command {
         let program = self.directory.path().join("workload");
         let mut command = Command::new(options.map_or(&program, |_| &self.plurix));
         if let Some(options) = options {
             command.arg("run").args(options.split_whitespace());
             command.arg(program);
         }
-        command.args(arguments.split(' ')).stdin(Stdio::null());
-        command.current_dir(&self.directory).stdout(Stdio::null());
-        let mut child = command.stderr(Stdio::piped()).spawn()?;
-        let messages = BufReader::new(child.stderr.take().context("no pipe")?).lines();
-        Ok(Run { child, messages })
+        command.args(arguments.split(' '));
+        command.current_dir(&self.directory);
+        command
+    }
+
+    fn start(&self, options: Option<&str>, arguments: &str) -> Result<Run> {
+        Run::start(&mut self.command(options, arguments))
     }
 
     /// Like [`start`](Self::start), but waits until the workload has filled its memory.
@@ -102,6 +120,13 @@ struct Run {
 }
 
 impl Run {
+    fn start(command: &mut Command) -> Result<Self> {
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        let mut child = command.stderr(Stdio::piped()).spawn()?;
+        let messages = BufReader::new(child.stderr.take().context("no pipe")?).lines();
+        Ok(Self { child, messages })
+    }
+
     /// Returns the numbers of the next message that starts with `word`.
     fn next(&mut self, word: &str) -> Option<Vec<f64>> {
         let matching = |line: std::io::Result<String>| line.ok().filter(|it| it.starts_with(word));
@@ -115,7 +140,10 @@ impl Run {
 
     /// Waits for the exit with which `plurix run` reports that it has taken a final checkpoint.
     fn wait_for_final_checkpoint(&mut self) -> Result<()> {
-        ensure!(self.child.wait()?.code() == Some(85), "no final checkpoint");
+        ensure!(
+            self.child.wait()?.code() == Some(EXIT_STOPPED),
+            "no final checkpoint"
+        );
         Ok(())
     }
 
@@ -136,6 +164,11 @@ impl Drop for Run {
             let _ = self.child.wait();
         }
     }
+}
+
+/// Returns the time of day in seconds, as the workloads print it.
+fn time_of_day() -> Result<f64> {
+    Ok(UNIX_EPOCH.elapsed()?.as_secs_f64())
 }
 
 /// Returns the total size of the files at or below `path`.
@@ -171,28 +204,35 @@ pub(crate) fn startup(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = "start and exit of a small program";
     let result =
         Measurement::with_baseline("executable-startup", description, "ms", "native", &rounds);
-    Ok(vec![result.target(Target::ExcessAtMost(100.0))])
+    Ok(vec![result.goal(Target::ExcessAtMost(100.0))])
 }
 
 /// Measures the speed with default checkpoints, between two native runs.
 pub(crate) fn speed(plan: &Plan) -> Result<Vec<Measurement>> {
     let (workload, threads) = (Workload::compile()?, std::thread::available_parallelism()?);
-    let (mebibytes, seconds) = plan.scale.choose((8, 0.5), (256, 60.0), (256, 120.0));
+    let (mebibytes, seconds) = plan.scale.choose((8, 0.5), (256, 35.0), (256, 120.0));
     let arguments = workload.lasting(&format!("{mebibytes} 100 {threads}"), seconds)?;
     let (mut before, mut rounds) = (workload.time(None, &arguments)?, Vec::new());
-    for _ in 0..plan.scale.choose(1, 1, 3) {
-        let time = workload.time(Some(""), &arguments)?;
+    let mut usages = Vec::new();
+    for round in 0..plan.required_pairs {
+        let options = format!("--dir job-{round}");
+        let (usage, _) = Usage::measure(&mut workload.command(Some(&options), &arguments))?;
         let after = workload.time(None, &arguments)?;
-        rounds.push((time, (before + after) / 2.0));
+        rounds.push((usage.wall, (before + after) / 2.0));
+        usages.push(usage);
         before = after;
     }
     let description = format!(
-        "run time with default checkpoints, {mebibytes} MiB, {threads} threads, all pages changing"
+        "run time with `--dir` and default checkpoints, {mebibytes} MiB, {threads} threads, all \
+         pages changing; {}",
+        Usage::describe(&usages)
     );
     let baseline = "native runs, before and after";
-    let result =
-        Measurement::with_baseline("executable-speed", description, "s", baseline, &rounds);
-    Ok(vec![result.target(Target::RatioAtMost(1.03))])
+    Ok(vec![
+        Measurement::with_baseline("executable-speed", description, "s", baseline, &rounds)
+            .requirement(Target::RatioAtMost(1.03))
+            .goal(Target::RatioAtMost(1.01)),
+    ])
 }
 
 /// Measures the longest standstill and the peak memory with frequent checkpoints.
@@ -217,8 +257,8 @@ pub(crate) fn checkpoints(plan: &Plan) -> Result<Vec<Measurement>> {
     let name = "executable-checkpoints-memory";
     let memory = Measurement::with_baseline(name, description, "MB", DATA, &[(peak, own)]);
     Ok(vec![
-        pause.target(Target::ValueAtMost(20.0)),
-        memory.target(Target::ExcessAtMost(0.15 * own + 100.0)),
+        pause.goal(Target::ValueAtMost(20.0)),
+        memory.goal(Target::ExcessAtMost(0.15 * own + 100.0)),
     ])
 }
 
@@ -234,7 +274,7 @@ pub(crate) fn recovery(plan: &Plan) -> Result<Vec<Measurement>> {
         let station = process_tree(run.child.id()).into_iter().find(is_station);
         let station = station.and_then(|pid| Pid::from_raw(pid as i32));
         let station = station.context("no station")?;
-        let killed = UNIX_EPOCH.elapsed()?.as_secs_f64();
+        let killed = time_of_day()?;
         kill_process(station, Signal::KILL)?;
         let mut since_kill = |word| {
             let time = run.next(word).context("the workload was not restored")?[0];
@@ -254,5 +294,5 @@ pub(crate) fn recovery(plan: &Plan) -> Result<Vec<Measurement>> {
     let baseline = "a native run that only fills the memory";
     let result =
         Measurement::with_baseline("executable-recovery", description, "ms", baseline, &rounds);
-    Ok(vec![result.target(Target::ValueAtMost(250.0))])
+    Ok(vec![result.goal(Target::ValueAtMost(250.0))])
 }

@@ -36,10 +36,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let locking = "uncontended lock and unlock";
     let sweep = "sweep of a stencil over 128 MiB";
     Ok(vec![
-        result("region", "empty OpenMP region", "µs", raw, region).target(Target::RatioAtMost(3.0)),
+        result("region", "empty OpenMP region", "µs", raw, region).goal(Target::RatioAtMost(3.0)),
         result("barrier", "OpenMP barrier", "µs", raw, barrier),
-        result("mutex", locking, "ns", "native", mutex).target(Target::RatioAtMost(2.0)),
-        result("stencil", sweep, "ms", "native", stencil).target(Target::RatioAtMost(1.25)),
+        result("mutex", locking, "ns", "native", mutex).goal(Target::RatioAtMost(2.0)),
+        result("stencil", sweep, "ms", "native", stencil).goal(Target::RatioAtMost(1.25)),
     ])
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn sharing(plan: &Plan) -> Result<Vec<Measurement>> {
         let description = format!("{what}, {mebibytes} MiB shared by {READERS} forked readers");
         let rounds = [(kibibytes as f64 / 1024.0, f64::from(mebibytes))];
         let measurement = Measurement::with_baseline(name, description, "MiB", DATA, &rounds);
-        measurement.target(Target::RatioAtMost(1.1))
+        measurement.goal(Target::RatioAtMost(1.1))
     };
     let restored = "PSS of all processes after a restore";
     Ok(vec![
@@ -56,5 +56,5 @@ pub(crate) fn pause(plan: &Plan) -> Result<Vec<Measurement>> {
     let rounds = repeat(plan.scale.choose(1, 3, 7), pause)?;
     let description = "longest standstill, 32 small processes, a checkpoint every 0.5 s";
     let result = Measurement::new("executable-tree-pause", description, "ms", rounds);
-    Ok(vec![result.target(Target::ValueAtMost(30.0))])
+    Ok(vec![result.goal(Target::ValueAtMost(30.0))])
 }

@@ -3,47 +3,57 @@
 //! Plurix runs with `--dir`, so it syncs the files and streams. Both times include a sync.
 
 use std::fs;
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 
-use crate::measurement::{Measurement, Target};
+use super::usage::Usage;
+use crate::measurement::{Measurement, Target, pair_rounds};
 use crate::plurix_cli::find_executable;
-use crate::timing::{Plan, repeat};
+use crate::timing::{Plan, seconds_of};
 
-/// The name, the description, the size, the target ratio and the script of a workload. `$RUN` is
+/// The name, the description, the size, the limits and the script of a workload. `$RUN` is
 /// empty or starts Plurix. The size is a sample value of `$N`, and the seconds that a native run
 /// should take after scaling it.
-type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
+type Workload = (&'static str, &'static str, (u32, f64), Limits, &'static str);
+
+/// The required ratio, if there is one, and the goal.
+type Limits = (Option<f64>, f64);
+
+const FILES: Limits = (Some(3.0), 1.3);
 
 #[rustfmt::skip]
 const WORKLOADS: [Workload; 8] = [
-    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 6.0), 1.3, "$RUN seq $N >out"),
-    ("stdin", "$N MB are piped into `md5sum`", (500, 6.0), 1.3, "yes | head -c ${N}MB | $RUN md5sum"),
-    ("file", "`awk` writes $N lines to a new file", (3_000_000, 6.0), 1.3,
+    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 6.0), FILES, "$RUN seq $N >out"),
+    ("stdin", "$N MB are piped into `md5sum`", (500, 6.0), FILES, "yes | head -c ${N}MB | $RUN md5sum"),
+    ("file", "`awk` writes $N lines to a new file", (3_000_000, 6.0), FILES,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
-    ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.3,
+    ("append", "Python appends and flushes $N lines", (500_000, 6.0), FILES,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
-    ("overwrite", "$N MiB are overwritten six times", (512, 6.0), 1.3,
+    ("overwrite", "$N MiB are overwritten six times", (512, 6.0), FILES,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
 for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
-    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 6.0), 1.3,
+    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 6.0), FILES,
      r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
 for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
-    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 6.0), 1.3, "$RUN tar xf old"),
-    ("sqlite", "$N SQLite transactions without syncs", (20_000, 6.0), 1.3,
+    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 6.0), FILES, "$RUN tar xf old"),
+    ("sqlite", "$N SQLite transactions without syncs", (20_000, 6.0), FILES,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
 ];
 
-/// Process trees that occupy two cores.
+/// Jobs with many processes or threads.
 #[rustfmt::skip]
-const JOBS: [Workload; 2] = [
-    ("make", "`make -j2` compiles $N C files", (40, 65.0), 1.03, "$RUN make -j2 CFLAGS=-O2"),
-    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", (60_000, 65.0), 1.03,
+const JOBS: [Workload; 4] = [
+    ("make", "`make -j2` compiles $N C files", (40, 15.0), (Some(1.15), 1.03), "$RUN make -j2 CFLAGS=-O2"),
+    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", (60_000, 30.0), (None, 1.03),
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
+    ("pipelines", "a shell loop runs $N short pipelines", (500, 4.0), (Some(1.5), 1.1),
+     r#"$RUN bash -c "for i in \$(seq $N); do echo \$i | tr 1 2 >>out; done""#),
+    ("threads", "Python starts and joins $N threads", (10_000, 2.0), (Some(1.5), 1.1),
+     r#"$RUN python3 -c "import threading
+for i in range($N): t = threading.Thread(target=int); t.start(); t.join()""#),
 ];
 
 /// Creates the input of workload `$NAME`.
@@ -71,23 +81,26 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 /// Omits the jobs whose programs are not installed.
 pub(crate) fn run_jobs(plan: &Plan) -> Result<Vec<Measurement>> {
     let exists = |name| Command::new(name).arg("--version").output().is_ok();
-    let is_installed = |it: &Workload| exists(it.0) && (it.0 != "bwa" || exists("samtools"));
+    let is_installed = |workload: &Workload| match workload.0 {
+        "make" => exists("make"),
+        "bwa" => exists("bwa") && exists("samtools"),
+        _ => true,
+    };
     let measure = |it| compare(plan, "executable-jobs", it);
     JOBS.into_iter().filter(is_installed).map(measure).collect()
 }
 
-/// Returns the seconds that one run takes in a new directory, with `prefix` as `$RUN`.
-fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<f64> {
+/// Measures one run in a new directory, with `prefix` as `$RUN`.
+fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<Usage> {
     let (directory, size) = (tempfile::tempdir()?, size.to_string());
     let shell = |script| {
-        let (start, mut command) = (Instant::now(), Command::new("sh"));
+        let mut command = Command::new("sh");
         command.args(["-ec", script]).current_dir(&directory);
         command.envs([("NAME", name), ("N", &size), ("RUN", prefix)]);
-        let output = command.stdin(Stdio::null()).output()?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{name}: {errors}");
-        rustix::fs::syncfs(fs::File::open(&directory)?)?;
-        Ok(start.elapsed().as_secs_f64())
+        let (mut usage, _) = Usage::measure(&mut command).context(name)?;
+        let opened = fs::File::open(&directory)?;
+        usage.wall += seconds_of(|| rustix::fs::syncfs(opened))?;
+        Ok(usage)
     };
     let plurix = fs::canonicalize(find_executable()?)?;
     std::os::unix::fs::symlink(plurix, directory.path().join("plurix"))?;
@@ -96,16 +109,24 @@ fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<f64> {
 }
 
 fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> {
-    let (name, description, (sample, seconds), target, _) = workload;
+    let (name, description, (sample, seconds), (required, goal), _) = workload;
     let size = match plan.scale.choose(true, false, false) {
         true => sample / 40,
-        false => (f64::from(sample) * seconds / time(workload, sample, "")?) as u32,
+        false => (f64::from(sample) * seconds / time(workload, sample, "")?.wall) as u32,
     };
-    let time = |prefix| time(workload, size, prefix);
-    let count = plan.scale.choose(1, 3, 5);
-    let rounds = repeat(count, || Ok((time("./plurix run --dir job")?, time("")?)))?;
-    let description = description.replace("$N", &size.to_string()) + ", with `--dir`";
+    let (mut usages, mut native_times) = (Vec::new(), Vec::new());
+    for _ in 0..plan.required_pairs {
+        usages.push(time(workload, size, "./plurix run --dir job")?);
+        native_times.push(time(workload, size, "")?.wall);
+    }
+    let times = Vec::from_iter(usages.iter().map(|it| it.wall));
+    let rounds = pair_rounds(&times, &native_times);
+    let description = description.replace("$N", &size.to_string());
+    let description = format!("{description}, with `--dir`; {}", Usage::describe(&usages));
     let name = format!("{group}-{name}");
-    let result = Measurement::with_baseline(name, description, "s", "native and `sync`", &rounds);
-    Ok(result.target(Target::RatioAtMost(target)))
+    Ok(
+        Measurement::with_baseline(name, description, "s", "native and `sync`", &rounds)
+            .requirement(required.map_or(Target::None, Target::RatioAtMost))
+            .goal(Target::RatioAtMost(goal)),
+    )
 }

@@ -48,7 +48,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let description =
             format!("from page server spawn to the first commit, {heap} checkpoint, {cache_state}");
         Measurement::with_baseline(name, description, "ms", PROCESS_START, rounds)
-            .target(Target::ValueAtMost(30.0))
+            .goal(Target::ValueAtMost(30.0))
     };
     let loaded = "from spawning the page server with --preload until all pages are in memory";
     let description = format!("{loaded}, {heap}, {dropped}");
@@ -57,7 +57,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         first_commit("restart-cold", dropped, &cold),
         first_commit("restart-warm", "warm page cache", &warm),
         Measurement::with_baseline("restart-preload", description, "MB/s", baseline, &preloaded)
-            .target(Target::RatioAtLeast(0.7)),
+            .goal(Target::RatioAtLeast(0.7)),
     ])
 }
 

@@ -53,5 +53,5 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         format_number(median(million_records)),
     );
     let result = Measurement::new("server-crash", description, "ms", times);
-    Ok(vec![result.target(Target::ValueAtMost(1000.0))])
+    Ok(vec![result.goal(Target::ValueAtMost(1000.0))])
 }

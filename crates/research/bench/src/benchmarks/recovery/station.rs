@@ -64,7 +64,7 @@ fn measure(
         Ok((round(server.address.to_string())?, baseline))
     })?;
     let result = Measurement::with_baseline(name, description, "ms", PROCESS_START, &rounds);
-    Ok(vec![result.target(Target::ValueAtMost(max_ms))])
+    Ok(vec![result.goal(Target::ValueAtMost(max_ms))])
 }
 
 /// Returns the time from spawning this executable until its `main` runs, in milliseconds.

@@ -72,5 +72,5 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = "from SIGSTOP of a station until its task restarts on another";
     let (name, baseline) = ("task-takeover-hang", "failure timeout");
     let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
-    Ok(vec![result.target(Target::ExcessAtMost(20.0))])
+    Ok(vec![result.goal(Target::ExcessAtMost(20.0))])
 }

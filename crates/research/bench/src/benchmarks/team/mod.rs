@@ -156,5 +156,5 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     let name = format!("team-{name}-{}", transport.name());
     let description = format!("{}, {}, p50", kind.description(), transport.description());
     let result = Measurement::with_baseline(name, description, "µs", echo.description, &rounds);
-    Ok(result.target(kind.target()))
+    Ok(result.goal(kind.target()))
 }

@@ -66,7 +66,7 @@ fn slowdown(plan: &Plan, name: &str, bytes: u64) -> Result<Vec<Measurement>> {
     let rounds = [(phase_ms, f64::midpoint(before_ms, after_ms))];
     let separate = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
     let target = Target::RatioAtMost(1.03);
-    Ok(vec![direct.target(target), separate.target(target)])
+    Ok(vec![direct.goal(target), separate.goal(target)])
 }
 
 /// Measures the added run time and the time until a checkpoint is safe, with the default buffer.
@@ -86,7 +86,7 @@ pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
     let measurement = |name, what, rounds: &[(f64, f64)], limit| {
         let description = format!("{what}, {}", describe(bytes));
         Measurement::with_baseline(name, description, "ms", DIRECT_WRITE, rounds)
-            .target(Target::RatioAtMost(limit))
+            .goal(Target::RatioAtMost(limit))
     };
     let until_safe = "from the barrier until the checkpoint is safe, while workers compute";
     let added_time = "run time added by one checkpoint";
@@ -116,7 +116,7 @@ pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
     let result =
         Measurement::with_baseline(name, description, "MB", baseline, &[(peak_mb, data_mb)]);
     let target = Target::ValueAtMost(1.15 * data_mb + 300.0);
-    Ok(vec![result.target(target)])
+    Ok(vec![result.goal(target)])
 }
 
 /// Measures the run time that a small checkpoint adds if one is due at every barrier.
@@ -149,7 +149,7 @@ pub(crate) fn every_barrier(plan: &Plan) -> Result<Vec<Measurement>> {
     let name = "team-checkpoint-every-barrier";
     let baseline = "O_DIRECT write + fdatasync of the changed pages";
     let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
-    Ok(vec![result.target(Target::ValueAtMost(2.0))])
+    Ok(vec![result.goal(Target::ValueAtMost(2.0))])
 }
 
 fn direct_write_ms(directory: &Path, bytes: u64) -> Result<f64> {

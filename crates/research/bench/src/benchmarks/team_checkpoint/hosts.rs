@@ -51,7 +51,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let compare = |name, baseline, host| {
         let rounds = pair_rounds(&distributed, &measure(&[host])?);
         let measurement = Measurement::with_baseline(name, &description, "ms", baseline, &rounds);
-        anyhow::Ok(measurement.target(Target::RatioAtMost(0.333)))
+        anyhow::Ok(measurement.goal(Target::RatioAtMost(0.333)))
     };
     // Each link carries a quarter of the data. The link of the central page server carries all of
     // it, or three quarters if that server shares a host with a station.

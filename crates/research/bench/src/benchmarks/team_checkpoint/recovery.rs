@@ -16,12 +16,12 @@ const FULL_SPEED_FACTOR: f64 = 1.2;
 const MAX_SLOW_PHASES: usize = 100;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let bytes = large_bytes(plan);
+    let (bytes, pairs) = (large_bytes(plan), plan.required_pairs);
     let mut team = Team::start(bytes, Changes::All, Some(on_request()))?;
     team.checkpoint()?;
     let restored_phase = team.timeline.checkpoints[0].next_phase;
     let shards = team.directory.path().join("heap").join(SHARDS_DIRECTORY);
-    let full_speed_ms = repeat(plan.pairs, || {
+    let full_speed_ms = repeat(pairs, || {
         disk::drop_from_page_cache(&shards)?;
         let timeline = &mut team.timeline;
         timeline.run_for(QUIET_TIME)?;
@@ -50,7 +50,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     })?;
     // Both stations have changed all of their pages, so they restore the whole checkpoint.
     let _directory = team.stop();
-    let read_ms = repeat(plan.pairs, || {
+    let read_ms = repeat(pairs, || {
         let (read, seconds) = disk::time_direct_read(&shards)?;
         ensure!(read / bytes == 1, "the shards are not one checkpoint");
         Ok(seconds * 1e3)
@@ -61,5 +61,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let baseline = "O_DIRECT reads of the shard files, 1 MiB each";
     let rounds = pair_rounds(&full_speed_ms, &read_ms);
     let result = Measurement::with_baseline("team-recovery", description, "ms", baseline, &rounds);
-    Ok(vec![result.target(Target::RatioAtMost(1.5))])
+    Ok(vec![
+        result
+            .requirement(Target::RatioAtMost(2.0))
+            .goal(Target::RatioAtMost(1.2)),
+    ])
 }

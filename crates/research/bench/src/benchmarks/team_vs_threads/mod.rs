@@ -70,7 +70,7 @@ fn measure(plan: &Plan, index: usize, problem: &Problem) -> Result<Measurement> 
     let description = format!("{}, 2 stations with 1 worker each", problem.description);
     let baseline = "2 threads in one process";
     let result = Measurement::with_baseline(name, description, "runs/s", baseline, &rounds);
-    Ok(result.target(Target::RatioAtLeast(problem.min_speed)))
+    Ok(result.goal(Target::RatioAtLeast(problem.min_speed)))
 }
 
 /// Runs the program once on a new page server, with this process and a helper as the stations.
