@@ -363,3 +363,17 @@ fn open_system_file_may_differ_between_hosts() {
     fs::write(&cache, "second\n").unwrap();
     assert_eq!(job.finish().text(), "first host\n");
 }
+
+#[test]
+fn checkpoints_and_backups_keep_access_times() {
+    let sandbox = Sandbox::new();
+    let script = "cd $TMPDIR; echo x | tee new $OLDPWD/new >/dev/null; \
+        touch -d @1000 new $OLDPWD/new; cd $OLDPWD; echo ready >&2; \
+        until [ -e ../next ]; do sleep 0.02; done; echo y 1<>new; stat -c %X $TMPDIR/new new";
+    let setup = "mkdir ../tmp; export TMPDIR=$PWD/../tmp";
+    let mut run = sandbox.start(&format!("{setup}; exec {RUN} -- sh -c '{script}'"));
+    run.wait_for_log("ready");
+    run.wait_for_checkpoint();
+    fs::write(sandbox.0.join("next"), "").unwrap();
+    run.finish().assert_prints("1000\n1000\n");
+}

@@ -1,11 +1,13 @@
 //! Access to files in directories that other users can change.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use rustix::fs::OFlags;
+use rustix::fs::{Dir, OFlags};
 
 use crate::procfs;
 
@@ -37,20 +39,50 @@ impl Inode {
     }
 }
 
+/// Opens a file for Plurix's own use. If the user owns the file, reading it does not change its
+/// access time, which the program may have set.
 pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+    match open_with_exact_flags(path, flags | OFlags::NOATIME) {
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
+            open_with_exact_flags(path, flags)
+        }
+        result => result,
+    }
+}
+
+fn open_with_exact_flags(path: &Path, flags: OFlags) -> io::Result<File> {
     let open = || rustix::fs::open(path, flags | OFlags::CLOEXEC, 0.into());
     Ok(rustix::io::retry_on_intr(open)?.into())
 }
 
-/// Opens a file even if its mode denies that to its owner, as the call that created it could.
-/// Capabilities do not help on NFS, or if the user namespace does not map the file's group.
+/// Like [`open`], even if the file's mode denies that to its owner, as the call that created it
+/// could. Capabilities do not help on NFS, or if the user namespace does not map the file's group.
 pub(super) fn open_as_owner(path: &Path, flags: OFlags) -> io::Result<File> {
-    open(path, flags).or_else(|error| match error.kind() {
-        ErrorKind::PermissionDenied => {
-            with_owner_access(path, || open(path, flags)).map_err(|_| error)
-        }
+    retry_with_owner_access(path, || open(path, flags))
+}
+
+/// Like [`open_as_owner`], for a descriptor that the program gets, and that has only `flags`.
+pub(super) fn open_for_program(path: &Path, flags: OFlags) -> io::Result<File> {
+    retry_with_owner_access(path, || open_with_exact_flags(path, flags))
+}
+
+fn retry_with_owner_access(path: &Path, open: impl Fn() -> io::Result<File>) -> io::Result<File> {
+    open().or_else(|error| match error.kind() {
+        ErrorKind::PermissionDenied => with_owner_access(path, open).map_err(|_| error),
         _ => Err(error),
     })
+}
+
+/// Returns the names in `directory`, without changing its access time if the user owns it.
+pub(super) fn list_names(directory: &Path) -> io::Result<Vec<OsString>> {
+    let mut names = Vec::new();
+    for entry in Dir::new(open(directory, OFlags::DIRECTORY)?)? {
+        let name = OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned();
+        if name != "." && name != ".." {
+            names.push(name);
+        }
+    }
+    Ok(names)
 }
 
 /// Gives the owner of `path` all permissions for it, runs `action`, and restores the original

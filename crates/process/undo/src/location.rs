@@ -370,7 +370,7 @@ impl NamedFile {
         if flags & libc::O_PATH != 0 && root.resolve(&self.location).is_symlink() {
             flags |= libc::O_NOFOLLOW;
         }
-        let file = access::open_as_owner(&path, OFlags::from_bits_retain(flags as u32));
+        let file = access::open_for_program(&path, OFlags::from_bits_retain(flags as u32));
         file.map_err(|error| root.unavailable(&self.location, error))
     }
 }

@@ -23,6 +23,7 @@ use libc::S_IFDIR;
 use rustix::fs::{OFlags, openat};
 
 use super::Recorder;
+use crate::access::list_names;
 use crate::location::is_hidden_name;
 use crate::log::change_set::{ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
@@ -265,15 +266,11 @@ impl Recorder {
     /// Records the hashes of all names in the directory that contains `entry`. A rollback can then
     /// tell new names from old ones, so that creating a name no longer needs a sync of its own.
     fn record_listing(&self, entry: &ReservedEntry<'_>) -> Result<()> {
-        let list = || -> io::Result<Vec<u64>> {
-            let entries = fs::read_dir(procfs::path_of(entry.parent))?;
-            entries
-                .map(|sibling| Ok(hash_name(&sibling?.file_name())))
-                .collect()
-        };
-
         // An unreadable directory gets no listing, and each name in it keeps needing a sync.
-        let Ok(hashes) = list() else { return Ok(()) };
+        let Ok(names) = list_names(&procfs::path_of(entry.parent)) else {
+            return Ok(());
+        };
+        let hashes = Vec::from_iter(names.iter().map(|name| hash_name(name)));
 
         // The hashes may take several records. An empty one marks the listing as complete.
         let end_of_listing: &[u64] = &[];
