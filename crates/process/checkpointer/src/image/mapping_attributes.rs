@@ -97,10 +97,11 @@ impl Attributes {
         Ok(attributes)
     }
 
-    /// Returns whether the mapping's pages may be loaded after its attributes are restored.
+    /// Returns whether the mapping's pages may be loaded after its attributes are restored. A fork
+    /// must inherit the mapping, because the pages are installed there too.
     pub(super) fn allows_lazy_loading(&self) -> bool {
         self.lock.is_none()
-            && !self.is_droppable
+            && self.is_inherited()
             && self.guards.is_empty()
             && self.flags & MAP_GROWSDOWN == 0
     }

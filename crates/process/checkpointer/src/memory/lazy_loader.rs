@@ -72,9 +72,7 @@ fn still_outstanding(outstanding: u64, range: &Range<u64>) -> u64 {
 #[derive(Debug)]
 pub struct Loader {
     pub(crate) memory: Arc<LazyMemory>,
-    /// The missing pages that have contents in the checkpoint. The others are zero.
-    stored: RangeSet,
-    /// The part of `stored` that has not been requested.
+    /// The stored pages that have not been requested.
     unrequested: RangeSet,
     /// Number of requested bytes that have not arrived.
     bytes_in_flight: u64,
@@ -85,12 +83,10 @@ pub struct Loader {
 impl Loader {
     /// Creates the loader for `spaces`, given the `stored` pages of the whole checkpoint.
     pub(crate) fn new(spaces: Vec<LazySpace>, stored: &RangeSet) -> Result<Self> {
-        let memory = LazyMemory::new(spaces).context(ACTION)?;
-        let stored = stored.intersection(&memory.missing_within(0..u64::MAX));
+        let memory = LazyMemory::new(spaces, stored).context(ACTION)?;
         Ok(Self {
+            unrequested: memory.stored.clone(),
             memory: memory.into(),
-            unrequested: stored.clone(),
-            stored,
             bytes_in_flight: 0,
             cursor: 0,
         })
@@ -125,7 +121,7 @@ impl Loader {
         })?;
 
         // From now on a missing page reads as zeros, so every stored page must have been installed.
-        let not_loaded = self
+        let not_loaded = memory
             .stored
             .intersection(&memory.missing_within(0..u64::MAX));
         assert!(
@@ -170,7 +166,7 @@ impl Loader {
     /// Requests the pages in `range`, for which a thread waits, together with their neighbors.
     /// Fills those that the checkpoint does not store with zeros immediately.
     fn demand(&mut self, source: &mut dyn PageSource, range: Range<u64>) -> Result<()> {
-        let stored = RangeSet::from_iter(self.stored.within(range.clone()));
+        let stored = RangeSet::from_iter(self.memory.stored.within(range.clone()));
         let zeros = self
             .memory
             .missing_within(range.clone())

@@ -4,14 +4,20 @@
 //! needs. Both share one [`LazyMemory`]. Its addresses are those of the checkpoint: the *base* of a
 //! process plus the virtual address.
 //!
-//! **Invariant**: every missing page is registered with the userfaultfd of its process, and its
-//! mapping has not changed since the restore.
+//! A *fork* of such a process lacks the same pages as its parent, and gets a copy of each page that
+//! is installed from then on.
+//!
+//! **Invariant**: every missing page is absent from its process and from all forks, it is registered
+//! with their userfaultfds, and its mapping has not changed since the restore.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{
+    Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+};
 
 use bytes::Bytes;
 use linux_raw_sys::general::UFFDIO_REGISTER_MODE_MISSING;
@@ -20,7 +26,8 @@ use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use rustix::io::Errno;
 
 use super::{
-    PageSource, SPACE_BYTES, Shifted, extend_shifted, load, relative_to, shift, whole_pages,
+    PAGE_BYTES, PageSource, SPACE_BYTES, Shifted, extend_shifted, load, proc_pages, relative_to,
+    shift, whole_pages,
 };
 use crate::RangeSet;
 use crate::error::{Context as _, Result};
@@ -30,6 +37,9 @@ use crate::tracer::missing_pages::NeedsAllPages;
 /// Maximum number of missing bytes for which the tracer blocks. It serves no other thread
 /// meanwhile.
 const AWAITED_BYTES_MAX: u64 = 64 << 20;
+/// The copies of pages for forks may take at most this fraction of the spare memory. Natively they
+/// would be shared, and they remain until a fork exits or executes another program.
+const FORK_MEMORY_DIVISOR: u64 = 3;
 const ACTION: &str = "load the program's memory";
 
 /// The lazily loaded mappings of one process. Addresses are those of the process.
@@ -84,17 +94,18 @@ impl LazySpace {
         let missing = pages.intersection(&self.initially_missing);
         self.initially_missing = self.initially_missing.difference(&missing);
         for range in missing.difference(stored).iter() {
-            self.install(range, &[]).context(ACTION)?;
+            self.install(&self.userfault, range, &[]).context(ACTION)?;
         }
         let source = &mut Shifted(source, self.base);
         load(source, &missing.intersection(stored), |range, bytes| {
-            self.install(range, bytes)
+            Ok(self.install(&self.userfault, range, bytes)?)
         })
     }
 
     /// Maps the missing pages in `range` with the contents `bytes`, or with zeros if `bytes` is
-    /// empty, and wakes the threads that wait for them.
-    fn install(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
+    /// empty, and wakes the threads that wait for them. `userfault` is that of the process or of a
+    /// fork. Fails with `ESRCH` if that has exited or executed another program.
+    fn install(&self, userfault: &Userfault, range: Range<u64>, bytes: &[u8]) -> Result<(), Errno> {
         // One userfaultfd operation cannot span several mappings.
         let first = self.mappings.partition_point(|it| it.end <= range.start);
         let following = self.mappings[first..].iter();
@@ -104,9 +115,23 @@ impl LazySpace {
             // Empty `bytes` have nothing at `offsets`, which selects `Fill::Zeros`.
             let fill = bytes.get(offsets).map_or(Fill::Zeros, Fill::Bytes);
             let is_write_protected = false;
-            match self.userfault.fill_all(part, fill, is_write_protected) {
-                // The process has exited or executed another program, and needs no more pages.
-                Ok(()) | Err(Errno::SRCH) => {}
+            userfault.fill_all(part, fill, is_write_protected)?;
+        }
+        Ok(())
+    }
+
+    /// Iterates over the userfaultfds of the process and of those `forks` that descend from it.
+    fn userfaults<'a>(&'a self, forks: &'a [Fork]) -> impl Iterator<Item = &'a Userfault> {
+        let own_forks = forks.iter().filter(|fork| fork.base == self.base);
+        std::iter::once(&self.userfault).chain(own_forks.map(|fork| &fork.userfault))
+    }
+
+    /// Stops intercepting the faults in `range`, in the process and in its `forks`.
+    fn unregister(&self, forks: &[Fork], range: &Range<u64>) -> io::Result<()> {
+        for userfault in self.userfaults(forks) {
+            match userfault.unregister(range) {
+                // Both errors mean that the address space no longer exists.
+                Ok(()) | Err(Errno::NOMEM | Errno::SRCH) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -114,11 +139,26 @@ impl LazySpace {
     }
 }
 
+/// A copy of a [`LazySpace`] that `fork` has made.
+#[derive(Debug)]
+struct Fork {
+    /// The base of the restored process from which it descends.
+    base: u64,
+    userfault: Userfault,
+    /// Whether the address space is known to exist no longer.
+    has_ended: AtomicBool,
+}
+
 /// All lazily loaded mappings of a job.
 #[derive(Debug)]
 pub(crate) struct LazyMemory {
     spaces_by_base: BTreeMap<u64, LazySpace>,
     bases: BTreeMap<Pid, u64>,
+    /// The initially missing pages that have contents in the checkpoint. The others are zero.
+    pub(super) stored: RangeSet,
+    /// Locked before `state`. A `fork` call holds it exclusively, so that no page is installed
+    /// between the copying of the address space and the registration of the copy.
+    forks: RwLock<Vec<Fork>>,
     /// An epoll instance with the userfaultfds, each of which is tagged with its base.
     faults: OwnedFd,
     state: Mutex<State>,
@@ -139,7 +179,8 @@ struct State {
 }
 
 impl LazyMemory {
-    pub(super) fn new(spaces: Vec<LazySpace>) -> io::Result<Self> {
+    /// Combines `spaces`, given the `stored` pages of the whole checkpoint.
+    pub(super) fn new(spaces: Vec<LazySpace>, stored: &RangeSet) -> io::Result<Self> {
         let faults = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let mut state = State::default();
         for space in &spaces {
@@ -152,6 +193,8 @@ impl LazyMemory {
         Ok(Self {
             bases: spaces.iter().map(|it| (it.pid, it.base)).collect(),
             spaces_by_base: spaces.into_iter().map(|it| (it.base, it)).collect(),
+            stored: stored.intersection(&state.missing),
+            forks: RwLock::default(),
             faults,
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -161,6 +204,10 @@ impl LazyMemory {
 
     fn state(&self) -> MutexGuard<'_, State> {
         sys::lock(&self.state)
+    }
+
+    fn forks(&self) -> RwLockReadGuard<'_, Vec<Fork>> {
+        self.forks.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -194,11 +241,14 @@ impl LazyMemory {
         let mut events = Vec::with_capacity(64);
         let buffer = rustix::buffer::spare_capacity(&mut events);
         epoll::wait(&self.faults, buffer, Some(&Timespec::default()))?;
+        let forks = self.forks();
         for event in events {
             let space = &self.spaces_by_base[&event.data.u64()];
-            for fault in space.userfault.faults()? {
-                let page = whole_pages(fault.address..fault.address + 1);
-                awaited.push(shift(page, space.base));
+            for userfault in space.userfaults(&forks) {
+                for fault in userfault.faults()? {
+                    let page = whole_pages(fault.address..fault.address + 1);
+                    awaited.push(shift(page, space.base));
+                }
             }
         }
         Ok(awaited)
@@ -207,9 +257,24 @@ impl LazyMemory {
     /// Installs missing pages with their contents, which are empty for zeros. Each range belongs to
     /// one process. Several threads may install different pages concurrently.
     pub(super) fn install(&self, pages: &[(Range<u64>, Bytes)]) -> io::Result<()> {
+        let forks = self.forks();
         for (range, bytes) in pages {
             let base = range.start - range.start % SPACE_BYTES;
-            self.spaces_by_base[&base].install(range.start - base..range.end - base, bytes)?;
+            // Returns whether the address space still exists.
+            let install = |userfault| {
+                let range = range.start - base..range.end - base;
+                match self.spaces_by_base[&base].install(userfault, range, bytes) {
+                    Ok(()) => Ok(true),
+                    Err(Errno::SRCH) => Ok(false),
+                    Err(error) => Err(error),
+                }
+            };
+            install(&self.spaces_by_base[&base].userfault)?;
+            for fork in forks.iter().filter(|fork| fork.base == base) {
+                if !install(&fork.userfault)? {
+                    fork.has_ended.store(true, Ordering::Relaxed);
+                }
+            }
         }
         let mut ranges = Vec::from_iter(pages.iter().map(|(range, _)| range.clone()));
         ranges.sort_unstable_by_key(|range| range.start);
@@ -222,14 +287,11 @@ impl LazyMemory {
 
     /// Stops intercepting faults, after which the pages that are still missing read as zeros.
     pub(super) fn complete(&self) -> io::Result<()> {
+        let forks = self.forks();
         let mut state = self.state();
         for (&base, space) in &self.spaces_by_base {
             for range in relative_to(&state.registered, base) {
-                match space.userfault.unregister(&range) {
-                    // Both errors mean that the address space no longer exists.
-                    Ok(()) | Err(Errno::NOMEM | Errno::SRCH) => {}
-                    Err(error) => return Err(error.into()),
-                }
+                space.unregister(&forks, &range)?;
             }
         }
         *state = State {
@@ -289,13 +351,74 @@ impl LazyProcess<'_> {
     /// mappings.
     pub(crate) fn release(&self, range: Range<u64>) -> Result<(), NeedsAllPages> {
         self.load([range.clone()])?;
+        let forks = self.memory.forks();
         let mut state = self.memory.state();
         let registered = RangeSet::from_iter(state.registered.within(self.pages_of(range)));
         for range in relative_to(&registered, self.space.base) {
-            let unregistered = self.space.userfault.unregister(&range);
+            let unregistered = self.space.unregister(&forks, &range);
             unregistered.or(Err(NeedsAllPages))?;
             state.registered.remove(shift(range, self.space.base));
         }
+        Ok(())
+    }
+
+    /// Suspends the installation of pages, so that the process can fork. Fails if the further
+    /// copies of the missing pages would take too much memory.
+    pub(crate) fn begin_fork(&self) -> Result<PendingFork<'_>, NeedsAllPages> {
+        let memory = self.memory;
+        let mut forks = memory.forks.write().unwrap_or_else(PoisonError::into_inner);
+        forks.retain(|fork| !fork.has_ended.load(Ordering::Relaxed));
+
+        let unloaded = memory.stored.intersection(&memory.state().missing);
+        let bytes_at = |base| RangeSet::from_iter(relative_to(&unloaded, base)).len();
+        let bases = forks.iter().map(|fork| fork.base).chain([self.space.base]);
+        let copied_bytes: u64 = bases.map(bytes_at).sum();
+        let spare_bytes = plurix_sys::cgroup::available_memory().saturating_sub(unloaded.len());
+        if copied_bytes > spare_bytes / FORK_MEMORY_DIVISOR {
+            return Err(NeedsAllPages);
+        }
+        Ok(PendingFork {
+            memory,
+            space: self.space,
+            forks,
+        })
+    }
+}
+
+/// A `fork` call in progress. No page is installed while this exists.
+pub(crate) struct PendingFork<'a> {
+    memory: &'a LazyMemory,
+    space: &'a LazySpace,
+    forks: RwLockWriteGuard<'a, Vec<Fork>>,
+}
+
+impl PendingFork<'_> {
+    /// Registers the missing pages of the new process `child`, which must not have run yet, with its
+    /// `userfault`. The child must never run after an error.
+    pub(crate) fn register(mut self, child: Pid, userfault: Userfault) -> io::Result<()> {
+        let base = self.space.base;
+        let state = self.memory.state();
+        let registered = RangeSet::from_iter(relative_to(&state.registered, base));
+        for mapping in &self.space.mappings {
+            for range in registered.within(mapping.clone()) {
+                userfault.register(&range, UFFDIO_REGISTER_MODE_MISSING)?;
+            }
+        }
+
+        // Before the registration, khugepaged could have merged present pages with missing ones,
+        // which would then be zero. Such a huge page includes one end of a missing range.
+        let ends = |range: Range<u64>| [range.start, range.end - PAGE_BYTES];
+        if proc_pages::is_any_present(child, relative_to(&state.missing, base).flat_map(ends))? {
+            return Err(io::Error::other("a huge page has replaced missing pages"));
+        }
+
+        let tag = epoll::EventData::new_u64(base);
+        epoll::add(&self.memory.faults, &userfault, tag, epoll::EventFlags::IN)?;
+        self.forks.push(Fork {
+            base,
+            userfault,
+            has_ended: AtomicBool::new(false),
+        });
         Ok(())
     }
 }

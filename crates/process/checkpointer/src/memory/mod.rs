@@ -60,7 +60,7 @@ pub use fork_snapshot::Snapshot;
 pub(crate) use fork_snapshot::SnapshotForks;
 pub use lazy_loader::Loader;
 pub(crate) use lazy_loader::load;
-pub(crate) use lazy_memory::{LazyMemory, LazyProcess, LazySpace};
+pub(crate) use lazy_memory::{LazyMemory, LazyProcess, LazySpace, PendingFork};
 pub(crate) use mapped_objects::{CodeFiles, ObjectId};
 pub(crate) use plurix_undo::Epoch;
 pub(crate) use proc_pages::has_soft_dirty_bits;

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
 
 use procfs_core::process::MemoryPageFlags as Page;
@@ -29,6 +30,19 @@ pub(crate) fn has_soft_dirty_bits(pid: Pid) -> bool {
     // A program that has `/proc/PID/clear_refs` open can clear the bits at any time.
     let mut open_files = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
     is_stub_dirty && !open_files.any(|path| path.ends_with("clear_refs"))
+}
+
+/// Returns whether process `pid` has a private page at any of the `addresses`.
+pub(super) fn is_any_present(pid: Pid, addresses: impl Iterator<Item = u64>) -> io::Result<bool> {
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+    for address in addresses {
+        let mut entry = [0; ENTRY_BYTES as usize];
+        pagemap.read_exact_at(&mut entry, address / PAGE_BYTES * ENTRY_BYTES)?;
+        if is_private(Page::from_bits_retain(u64::from_ne_bytes(entry))) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns whether a page exists, and belongs to the process rather than to a file.

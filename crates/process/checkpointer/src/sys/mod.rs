@@ -292,6 +292,14 @@ pub(crate) fn is_thread_of(pid: Pid, tid: Pid) -> bool {
     check(unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, no_signal) }).is_ok()
 }
 
+/// Returns the address of the head of the list of robust mutexes that thread `tid` holds, or zero.
+pub(crate) fn robust_list_head(tid: Pid) -> io::Result<u64> {
+    let (mut head, mut size) = (0_u64, 0_usize);
+    // SAFETY: the call writes one word to each of the two variables.
+    check(unsafe { libc::syscall(libc::SYS_get_robust_list, tid, &raw mut head, &raw mut size) })?;
+    Ok(head)
+}
+
 /// Returns the description of a signal, such as "Segmentation fault".
 #[must_use]
 pub fn signal_name(signal: i32) -> String {

@@ -165,6 +165,16 @@ impl Events {
         Ok(stop)
     }
 
+    /// Waits for the next event of thread `tid`, and leaves it queued for the event loop.
+    pub(super) fn peek(&mut self, tid: Pid) -> Result<Stop> {
+        Ok(self.receive_until_event_of(tid)?.1)
+    }
+
+    /// Queues a `stop` of thread `tid` again, so that the event loop handles it.
+    pub(super) fn defer(&mut self, tid: Pid, stop: Stop) {
+        self.deferred.push_back((tid, stop));
+    }
+
     /// Queues events until `deferred` has one of thread `tid`. Returns the first such event, with
     /// its position in the queue.
     fn receive_until_event_of(&mut self, tid: Pid) -> Result<(usize, Stop)> {

@@ -5,16 +5,23 @@
 //! pages are loaded, the tracer therefore stops the job at every call and signal, and first loads
 //! the pages that the kernel needs. If those are unknown or too many, the thread is *held* until
 //! loading is complete.
+//!
+//! A fork lacks the same pages as its parent, but the kernel intercepts its faults only for a
+//! privileged userfaultfd. The tracer therefore registers the child's memory before the child runs.
 
 use std::ops::Range;
 
 use zerocopy::IntoBytes as _;
 
-use super::{ProcessTree, Tracee};
+use super::tasks::NO_SIGNAL;
+use super::{ProcessTree, Tracee, translation};
 use crate::arch::syscall_memory;
-use crate::memory::{LazyProcess, PAGE_BYTES};
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::memory::{LazyProcess, PAGE_BYTES, PendingFork, create_userfault};
+use crate::procfs;
 use crate::sys::abi::{self, Buffer};
-use crate::sys::ptrace::{self, Syscall};
+use crate::sys::ptrace::{self, Stop, Syscall};
+use crate::sys::{self, Pid};
 
 /// An upper bound of the size of a signal frame, together with the red zone.
 const SIGNAL_FRAME_BYTES: u64 = 32 << 10;
@@ -49,6 +56,8 @@ pub(crate) enum Access {
     CloneFlags,
     /// The same for the structure of `clone3(2)`, which also contains pointers.
     CloneArguments,
+    /// The lists of robust mutexes, which the kernel walks when it ends the threads.
+    RobustLists,
     /// Unknown memory of the calling process.
     OwnProcess,
     /// Unknown memory of any process.
@@ -62,23 +71,99 @@ pub(crate) struct NeedsAllPages;
 type Loaded = Result<(), NeedsAllPages>;
 
 impl ProcessTree {
-    /// Blocks until the pages are loaded that the system `call`, at whose entry `tracee` has
-    /// stopped, may access. After an error, the caller must hold the thread.
-    pub(super) fn load_pages_for_call(&mut self, tracee: Tracee, call: &Syscall) -> Loaded {
-        if self.tasks.loading.is_none() {
+    /// Resumes `tracee`, which has stopped at the entry of `call`, as soon as the pages that the call
+    /// needs are loaded. Holds the thread if those are unknown or too many.
+    pub(super) fn enter_call_while_loading(
+        &mut self,
+        tracee: Tracee,
+        call: &Syscall,
+    ) -> Result<()> {
+        if let Err(NeedsAllPages) = self.load_pages_for_call(tracee, call) {
+            self.tasks.hold(tracee.tid, NO_SIGNAL);
             return Ok(());
         }
+        if syscall_memory::is_fork(call)
+            && let Some(loading) = self.tasks.loading.clone()
+            && let Some(restored) = self.processes.get(tracee.pid).restored_memory
+            && let Some(memory) = loading.process(restored)
+        {
+            return self.fork_or_hold(tracee, &memory);
+        }
+        self.tasks.resume(tracee.tid, NO_SIGNAL)
+    }
+
+    /// Blocks until the pages are loaded that the system `call` of `tracee` may access.
+    fn load_pages_for_call(&mut self, tracee: Tracee, call: &Syscall) -> Loaded {
         let accesses = syscall_memory::accesses(call);
         if accesses.contains(&Access::AnyProcess) {
             return Err(NeedsAllPages);
         }
+        let threads = match accesses.contains(&Access::RobustLists) {
+            true => self.tasks.threads(tracee.pid),
+            false => Vec::new(),
+        };
         let Some(memory) = self.lazy_memory_of(tracee) else {
             return Ok(());
         };
         // For an argument that is no pointer, this at worst loads a page early.
         memory.load(call.arguments.map(|address| span(address, PAGE_BYTES)))?;
         let mut accesses = accesses.iter();
-        accesses.try_for_each(|access| load(*access, &memory, tracee, call))
+        accesses.try_for_each(|access| load(*access, &memory, tracee, &threads, call))
+    }
+
+    /// Lets `parent`, which has stopped at the entry of `fork`, copy its incomplete `memory`. Holds
+    /// the thread if the child's missing pages could not be loaded.
+    fn fork_or_hold(&mut self, parent: Tracee, memory: &LazyProcess<'_>) -> Result<()> {
+        let fork = match self.can_register_child(parent) {
+            true => memory.begin_fork(),
+            false => Err(NeedsAllPages),
+        };
+        let Ok(fork) = fork else {
+            self.tasks.hold(parent.tid, NO_SIGNAL);
+            return Ok(());
+        };
+        self.tasks.resume(parent.tid, NO_SIGNAL)?;
+        // After any error, even the death of `parent`, a child may exist that would read its missing
+        // pages as zeros. This kind of error makes the job roll back.
+        let completed = self.complete_fork(parent, fork);
+        completed.map_err(|error| Error::System {
+            action: "load the memory of a new process".to_owned(),
+            source: std::io::Error::other(error.to_string()),
+        })
+    }
+
+    /// Returns whether the tracer can create a userfaultfd in a child of `parent`.
+    fn can_register_child(&mut self, parent: Tracee) -> bool {
+        let limit = sys::prlimit(parent.pid, libc::RLIMIT_NOFILE as _, None);
+        let open_files = procfs::descriptors(parent.pid).count() as u64;
+        // An obstacle may be a seccomp filter that forbids the call. With translated ids, `fork`
+        // would stop once more.
+        self.tasks.get(parent.tid).obstacle.is_none()
+            && !translation::translates_ids()
+            && limit.is_ok_and(|limit| open_files < limit.soft)
+    }
+
+    /// Waits until the `fork` call of `parent` has created a child, and registers the child's
+    /// missing pages. The stops of both remain queued for the event loop.
+    fn complete_fork(&mut self, parent: Tracee, fork: PendingFork<'_>) -> Result<()> {
+        match self.events.peek(parent.tid)? {
+            Stop::Spawned => {}
+            // The call has failed.
+            Stop::Syscall => return Ok(()),
+            _ => return Err(Error::Gone),
+        }
+        let child = ptrace::child(parent.tid).context("find it")?;
+        let first_stop = self.events.wait_for(child)?;
+        let no_features = 0;
+        let Some(userfault) = create_userfault(&mut self.events, child, no_features)? else {
+            return unsupported("cannot create a userfaultfd");
+        };
+        fork.register(child, userfault).context("register it")?;
+
+        self.processes.on_forked(parent.pid, child);
+        self.processes.get(child).restored_memory = self.processes.get(parent.pid).restored_memory;
+        self.events.defer(child, first_stop);
+        Ok(())
     }
 
     /// Blocks until the kernel can write a signal frame to the stack of the stopped `tracee`. Its
@@ -100,11 +185,17 @@ impl ProcessTree {
 }
 
 /// Loads the pages for one `access` of the `call` that `tracee` makes in `memory`. One page at each
-/// argument is loaded already.
+/// argument is loaded already. `threads` are those whose robust lists the call may walk.
 ///
 /// The kernel rejects a call whose pointers the tracer cannot follow. That is rare, so such a call
 /// simply waits for all pages.
-fn load(access: Access, memory: &LazyProcess<'_>, tracee: Tracee, call: &Syscall) -> Loaded {
+fn load(
+    access: Access,
+    memory: &LazyProcess<'_>,
+    tracee: Tracee,
+    threads: &[Pid],
+    call: &Syscall,
+) -> Loaded {
     let arguments = call.arguments;
     let load_span = |address, bytes| memory.load([span(address, bytes)]);
     match access {
@@ -146,6 +237,10 @@ fn load(access: Access, memory: &LazyProcess<'_>, tracee: Tracee, call: &Syscall
             check_shares_memory(flags)?;
             memory.load(addresses.map(|address| span(address, PAGE_BYTES)))
         }
+        Access::RobustLists => {
+            let mut threads = threads.iter();
+            threads.try_for_each(|tid| check_robust_list_is_empty(memory, tracee, *tid))
+        }
         Access::OwnProcess | Access::AnyProcess => Err(NeedsAllPages),
     }
 }
@@ -166,8 +261,26 @@ fn load_strings(memory: &LazyProcess<'_>, tracee: Tracee, address: u64) -> Loade
     Err(NeedsAllPages)
 }
 
+/// Loads the head of the robust list of thread `tid`, which belongs to the process of `tracee`.
+/// Succeeds if the list is empty, because its entries could be anywhere.
+fn check_robust_list_is_empty(memory: &LazyProcess<'_>, tracee: Tracee, tid: Pid) -> Loaded {
+    let head = match sys::robust_list_head(tid) {
+        Ok(0) => return Ok(()),
+        Ok(head) => head,
+        Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
+        Err(_) => return Err(NeedsAllPages),
+    };
+    memory.load([span(head, size_of::<[u64; 3]>() as u64)])?;
+    let [first, _futex_offset, pending]: [u64; 3] = tracee.read(head).or(Err(NeedsAllPages))?;
+    if first == head && pending == 0 {
+        Ok(())
+    } else {
+        Err(NeedsAllPages)
+    }
+}
+
 /// Succeeds if `clone(2)` with these `flags` creates a child of the caller in the same address
-/// space. A copy of the address space would have zeros in place of the missing pages.
+/// space. Only for an ordinary fork does the tracer register the missing pages of a copy.
 fn check_shares_memory(flags: u64) -> Loaded {
     let relevant = flags as i32 & (libc::CLONE_VM | libc::CLONE_PARENT);
     if relevant == libc::CLONE_VM {

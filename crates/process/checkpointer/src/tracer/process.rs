@@ -47,7 +47,8 @@ pub(crate) struct Process {
     pub(super) unprepared_reason: Option<String>,
     /// Set while the process uses the address space of its parent, as after `vfork`.
     pub(super) vfork_child_since: Option<Instant>,
-    /// The restored process whose address space this one has or shares, until an `execve`.
+    /// The restored process whose address space this one has, shares or has copied, until an
+    /// `execve`.
     pub(crate) restored_memory: Option<Pid>,
     /// Whether the process was created with `CLONE_FILES` or `CLONE_FS`.
     pub(super) may_share_files: bool,

@@ -109,9 +109,8 @@ impl ProcessTree {
 
         if call.has_returned() {
             self.on_syscall_exit(tracee, &call)?;
-        } else if let Err(NeedsAllPages) = self.load_pages_for_call(tracee, &call) {
-            self.tasks.hold(tid, NO_SIGNAL);
-            return Ok(());
+        } else if self.tasks.loading.is_some() {
+            return self.enter_call_while_loading(tracee, &call);
         }
         self.tasks.resume(tid, NO_SIGNAL)
     }

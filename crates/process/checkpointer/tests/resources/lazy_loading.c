@@ -1,4 +1,5 @@
-/* Restored processes make system calls, take signals and start programs while pages are missing.
+/* Restored processes make system calls, take signals, fork and start programs while pages are
+ * missing.
  *
  * While the file `hold` exists, the companion delivers only the pages that a thread waits for. The
  * loader has then requested up to 48 MiB at the bottom of one region in vain, so each check uses a
@@ -18,12 +19,17 @@ static volatile int signals;
 static char *next_page(void) { return top - ++used * BLOCK; }
 
 static void count_signal(int number) { signals += number == SIGUSR1; }
-static void *touch(void *page) { return ++*(char *)page, pause(), NULL; }
+static void *touch(void *page) { return ++*(char *)page, NULL; }
 
 /* Each block starts with the string "true". */
 static void fill(char *bottom, int blocks) {
     memset(bottom, 't', (size_t)blocks * BLOCK);
     for (int block = 0; block < blocks; block++) strcpy(bottom + block * BLOCK, "true");
+}
+
+static void check_unused_blocks(void) {
+    for (int block = USED_BLOCKS + 1; block <= BLOCKS; block++)
+        CHECK(strcmp(top - block * BLOCK, "true") == 0 && top[PAGE - block * BLOCK] == 't');
 }
 
 static void use_missing_pages(void) {
@@ -62,20 +68,45 @@ static void use_missing_pages(void) {
     CHECK(posix_spawn(&child, "/usr/bin/test", NULL, NULL, arguments, environ) == 0);
     CHECK(waitpid(child, &status, 0) == child && status == 0);
     page = next_page();
-    start_thread(touch, page);
-    while (*(volatile char *)page == 't') sched_yield();
-    close(channel[0]), close(channel[1]);
-}
+    pthread_t thread;
+    CHECK(pthread_create(&thread, NULL, touch, page) == 0 && pthread_join(thread, NULL) == 0);
+    CHECK(*page == 'u');
 
-/* This waits for all pages, including those of a fork, and repairs the used blocks. */
-static void check_all_pages(void) {
-    int status;
-    if (fork() == 0) {
-        for (int block = USED_BLOCKS + 1; block <= BLOCKS; block++)
-            CHECK(strcmp(top - block * BLOCK, "true") == 0 && top[PAGE - block * BLOCK] == 't');
+    /* A child and a grandchild see the old contents of pages that their parents then change. */
+    char *changed = next_page(), *changed_by_child = next_page(), *discarded = next_page();
+    char *argument = next_page();
+    if ((child = fork()) == 0) {
+        CHECK(read(channel[0], &status, 1) == 1 && *changed == 't' && *discarded == 't');
+        if ((child = fork()) == 0) {
+            CHECK(read(channel[0], &status, 1) == 1 && *changed_by_child == 't');
+            execl("/usr/bin/test", "test", argument, "=", "true", NULL);
+            _exit(1);
+        }
+        *changed_by_child = 'c';
+        CHECK(write(channel[1], "", 1) == 1 && waitpid(child, &status, 0) == child && status == 0);
         _exit(0);
     }
-    CHECK(wait(&status) > 0 && status == 0);
+    *changed = 'p';
+    CHECK(madvise(discarded, PAGE, MADV_DONTNEED) == 0 && write(channel[1], "", 1) == 1);
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
+    CHECK(*changed_by_child == 't' && *discarded == 0);
+    close(channel[0]), close(channel[1]);
+
+    /* This child needs the pages that are loaded after the fork. */
+    if (fork() == 0) {
+        while (access("hold", F_OK) == 0) usleep(1000);
+        check_unused_blocks();
+        _exit(0);
+    }
+}
+
+/* This waits for all pages, forks while they arrive, and repairs the used blocks. */
+static void check_all_pages(void) {
+    enum { FORKS = 3 };
+    for (int i = 0; i < FORKS; i++)
+        if (fork() == 0) check_unused_blocks(), _exit(0);
+    check_unused_blocks();
+    for (int i = 0, status; i < FORKS + 1; i++) CHECK(wait(&status) > 0 && status == 0);
     fill(top - USED_BLOCKS * BLOCK, USED_BLOCKS);
 }
 

@@ -47,9 +47,11 @@ pub(crate) fn accesses(call: &Syscall) -> &'static [Access] {
         SYS_mmap | SYS_munmap | SYS_mprotect | SYS_madvise => &[Remap],
         SYS_brk => &[ProgramBreak],
 
+        SYS_clone if is_fork(call) => &[],
         SYS_clone => &[CloneFlags],
         SYS_clone3 => &[CloneArguments],
-        SYS_execve => &[Strings { address: 1 }, Strings { address: 2 }],
+        SYS_exit | SYS_exit_group => &[RobustLists],
+        SYS_execve => &[Strings { address: 1 }, Strings { address: 2 }, RobustLists],
         SYS_sigaltstack => &[SignalStack],
         SYS_rt_sigreturn => &[SignalFrame],
         SYS_process_vm_readv | SYS_process_vm_writev | SYS_process_madvise | SYS_ptrace => {
@@ -70,7 +72,7 @@ pub(crate) fn accesses(call: &Syscall) -> &'static [Access] {
         | SYS_socket | SYS_socketpair | SYS_bind | SYS_listen | SYS_connect | SYS_accept
         | SYS_accept4 | SYS_shutdown | SYS_getsockname | SYS_getpeername
         // Threads, processes and signals.
-        | SYS_vfork | SYS_wait4 | SYS_waitid | SYS_futex | SYS_sched_yield | SYS_rseq
+        | SYS_fork | SYS_vfork | SYS_wait4 | SYS_waitid | SYS_futex | SYS_sched_yield | SYS_rseq
         | SYS_set_robust_list | SYS_sched_getaffinity | SYS_sched_setaffinity | SYS_getcpu
         | SYS_getpid | SYS_getppid | SYS_gettid | SYS_getuid | SYS_geteuid | SYS_getgid
         | SYS_getegid | SYS_setpgid | SYS_setsid | SYS_prlimit64 | SYS_uname | SYS_sysinfo
@@ -82,6 +84,13 @@ pub(crate) fn accesses(call: &Syscall) -> &'static [Access] {
 
         _ => &[OwnProcess],
     }
+}
+
+/// Returns whether `call` creates an ordinary child process, with a copy of the caller's memory.
+pub(crate) fn is_fork(call: &Syscall) -> bool {
+    const FLAGS: c_int = CSIGNAL | CLONE_CHILD_SETTID | CLONE_CHILD_CLEARTID | CLONE_PARENT_SETTID;
+    let has_only_fork_flags = call.arguments[0] as c_int & !FLAGS == 0;
+    call.number == SYS_fork || (call.number == SYS_clone && has_only_fork_flags)
 }
 
 /// The number of descriptors whose set fits into a page.
