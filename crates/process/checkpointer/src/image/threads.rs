@@ -351,6 +351,7 @@ fn capture_context(
         // Unlike `ERESTART_RESTARTBLOCK`, this makes the kernel repeat the call from its start.
         registers.set_result(-ERESTARTNOHAND);
     }
+    process.tasks.get(tid).resolve_connect(&mut registers);
 
     let context = Context::read(tid, registers)?;
     // Refuse the checkpoint if the thread uses the AMX registers, which are not saved.

@@ -4,14 +4,15 @@
 use std::time::{Duration, Instant};
 
 use libc::*;
-use rustix::net::sockopt::{Timeout, socket_timeout};
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::{Timeout, socket_domain, socket_timeout};
 
 use super::Tracee;
 use super::task::Task;
 use crate::arch::{self, Registers, SYSCALL_BYTES};
 use crate::error::{Context as _, Result};
 use crate::sys::abi::Time;
-use crate::sys::ptrace::{self, ERESTARTNOHAND, Syscall};
+use crate::sys::ptrace::{self, ERESTARTNOHAND, ERESTARTSYS, Syscall};
 
 impl Task {
     /// Records the current system call if the kernel will continue it with `restart_syscall`.
@@ -43,6 +44,20 @@ impl Task {
             if !is_original_known {
                 registers.finish_syscall(-i64::from(EINTR));
             }
+        }
+    }
+
+    /// Rewrites the `registers` of a thread for a checkpoint, so that an interrupted `connect` has
+    /// succeeded if its handshake is complete. The kernel remembers that the call has yet to report
+    /// this, but a restored socket would fail the repeated call with `EISCONN`.
+    pub(crate) fn resolve_connect(&self, registers: &mut Registers) {
+        let will_restart = [-ERESTARTSYS, -ERESTARTNOHAND].contains(&registers.result());
+        let is_connected = || {
+            let socket = self.id.descriptor(registers.argument(0) as c_int);
+            socket.is_ok_and(|socket| rustix::net::getpeername(socket).is_ok())
+        };
+        if registers.syscall_number() == SYS_connect && will_restart && is_connected() {
+            registers.finish_syscall(0);
         }
     }
 
@@ -159,7 +174,7 @@ impl TimeLimit {
         let timeout = match number {
             SYS_read | SYS_readv | SYS_recvfrom | SYS_recvmsg | SYS_recvmmsg | SYS_accept
             | SYS_accept4 => timeout_of_socket(Timeout::Recv)?,
-            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg | SYS_sendmmsg => {
+            SYS_write | SYS_writev | SYS_sendto | SYS_sendmsg | SYS_sendmmsg | SYS_connect => {
                 timeout_of_socket(Timeout::Send)?
             }
             // A negative number of milliseconds means no timeout.
@@ -172,8 +187,13 @@ impl TimeLimit {
             SYS_semop => Duration::MAX,
             _ => return None,
         };
+        let is_unix_socket = || {
+            let socket = tracee.descriptor(arguments[0] as c_int);
+            socket.is_ok_and(|socket| socket_domain(socket) == Ok(AddressFamily::UNIX))
+        };
         let result_on_timeout = match number {
             SYS_epoll_pwait | SYS_epoll_pwait2 => 0,
+            SYS_connect if !is_unix_socket() => -i64::from(EINPROGRESS),
             _ => -i64::from(EAGAIN),
         };
         Some(Self {
