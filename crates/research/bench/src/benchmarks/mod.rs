@@ -46,6 +46,7 @@ impl Benchmark {
                     | "executable-writes"
                     | "executable-jobs"
                     | "executable-resume"
+                    | "executable-host-loss"
                     | "dmtcp"
             )
     }
@@ -130,6 +131,8 @@ benchmarks! {
         "executable-writes" executables::writes::run:
             "tools that write files and streams (needs Python; runs only if named)"
         "executable-recovery" executables::recovery: "time from a kill until the program computes again"
+        "executable-host-loss" executables::host_loss::run:
+            "time from a silent host loss until 2 GiB compute again (runs only if named)"
         "executable-sharing" executables::trees::sharing: "checkpoint size and memory of forked readers"
         "executable-tree-pause" executables::trees::pause: "longest pause with 32 processes"
         "executable-threads" executables::threads::run: "OpenMP operations across two stations"

@@ -1,6 +1,7 @@
 //! Unmodified executables under `plurix run`, against the same executables run natively.
 
 pub(crate) mod dmtcp;
+pub(crate) mod host_loss;
 pub(crate) mod large;
 pub(crate) mod resume;
 pub(crate) mod threads;
