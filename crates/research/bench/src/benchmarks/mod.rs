@@ -85,6 +85,7 @@ benchmarks! {
             "durable commits: one station vs. the raw disk, 16 vs. PostgreSQL"
         "scan" scan::run: "sequential reads of cached and uncached pages"
         "raytrace" programs::raytrace: "ray tracer speedup on two stations"
+        "transactional-jacobi" programs::jacobi: "Jacobi with transactions vs. weak consistency"
     }
     "Collections" {
         "hash-map" collections::run: "heap hash maps and their conflict rate"

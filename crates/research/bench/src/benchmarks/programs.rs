@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::measurement::{Measurement, Target};
 use crate::plurix_cli::demo_seconds;
-use crate::timing::{Plan, repeat};
+use crate::timing::{Plan, repeat, seconds_of};
 
 /// The name, description and arguments of programs that run for a few seconds.
 const WORKLOADS: [(&str, &str, &str); 2] = [
@@ -35,6 +35,31 @@ pub(crate) fn raytrace(plan: &Plan) -> Result<Vec<Measurement>> {
     let (description, baseline) = ("balls scene, 400 × 400, 2 stations", "1 station");
     let result = Measurement::with_baseline("raytrace", description, "images/s", baseline, &rounds);
     Ok(vec![result.goal(Target::RatioAtLeast(1.85))])
+}
+
+/// Measures the cost of transactions for a program that does little more than copy its data.
+pub(crate) fn jacobi(plan: &Plan) -> Result<Vec<Measurement>> {
+    let iterations = plan.scale.choose(20, 600, 600);
+    let weak =
+        format!("jacobi --dir job --stations 2 --side 1000 --iterations {iterations} --no-verify");
+    let transactional = format!(
+        "{weak} --model transactional --coherence invalidate --station-checkpoints independent"
+    );
+    let time = |arguments| seconds_of(|| demo_seconds(arguments));
+    // The runs are short, so their times vary more than those of other programs.
+    let rounds = repeat(3 * plan.required_pairs, || {
+        Ok((time(&transactional)?, time(&weak)?))
+    })?;
+    let description = format!(
+        "the whole command, 1000² points, {iterations} iterations, 2 stations, invalidate mode with \
+         independent checkpoints"
+    );
+    let (name, baseline) = ("transactional-jacobi", "weak consistency");
+    Ok(vec![
+        Measurement::with_baseline(name, description, "s", baseline, &rounds)
+            .requirement(Target::RatioAtMost(3.0))
+            .goal(Target::RatioAtMost(1.5)),
+    ])
 }
 
 /// Measures the slowdown by non-blocking checkpoints, and by checkpoints built from the WAL.
