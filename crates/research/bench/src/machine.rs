@@ -20,7 +20,7 @@ const MEMORY_SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 /// Properties of the machine that are reported with the results.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Machine {
-    processor: String,
+    pub(crate) processor: String,
     processors: usize,
     memory_gib: f64,
     kernel: String,
