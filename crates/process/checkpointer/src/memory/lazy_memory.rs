@@ -7,8 +7,8 @@
 //! A *fork* of such a process lacks the same pages as its parent, and gets a copy of each page that
 //! is installed from then on.
 //!
-//! **Invariant**: every missing page is absent from its process and from all forks, it is registered
-//! with their userfaultfds, and its mapping has not changed since the restore.
+//! **Invariant**: every missing page is absent from its process and from all forks, it is
+//! registered with their userfaultfds, and its mapping has not changed since the restore.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -393,8 +393,8 @@ pub(crate) struct PendingFork<'a> {
 }
 
 impl PendingFork<'_> {
-    /// Registers the missing pages of the new process `child`, which must not have run yet, with its
-    /// `userfault`. The child must never run after an error.
+    /// Registers the missing pages of the new process `child`, which must not have run yet, with
+    /// its `userfault`. The child must never run after an error.
     pub(crate) fn register(mut self, child: Pid, userfault: Userfault) -> io::Result<()> {
         let base = self.space.base;
         let state = self.memory.state();

@@ -71,8 +71,8 @@ pub(crate) struct NeedsAllPages;
 type Loaded = Result<(), NeedsAllPages>;
 
 impl ProcessTree {
-    /// Resumes `tracee`, which has stopped at the entry of `call`, as soon as the pages that the call
-    /// needs are loaded. Holds the thread if those are unknown or too many.
+    /// Resumes `tracee`, which has stopped at the entry of `call`, as soon as the pages that the
+    /// call needs are loaded. Holds the thread if those are unknown or too many.
     pub(super) fn enter_call_while_loading(
         &mut self,
         tracee: Tracee,
@@ -123,8 +123,8 @@ impl ProcessTree {
             return Ok(());
         };
         self.tasks.resume(parent.tid, NO_SIGNAL)?;
-        // After any error, even the death of `parent`, a child may exist that would read its missing
-        // pages as zeros. This kind of error makes the job roll back.
+        // After any error, even the death of `parent`, a child may exist that would read its
+        // missing pages as zeros. This kind of error makes the job roll back.
         let completed = self.complete_fork(parent, fork);
         completed.map_err(|error| Error::System {
             action: "load the memory of a new process".to_owned(),
