@@ -22,6 +22,8 @@ use crate::timing::{Plan, repeat, seconds_of};
 
 /// The time between a checkpoint of DMTCP and the kill of its job.
 const KILL_DELAY: Duration = Duration::from_millis(300);
+/// A resumed job is killed after this time. DMTCP can hang if it fails to restart one process.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A program that both systems run.
 struct Job {
@@ -308,7 +310,16 @@ impl<'a> Instance<'a> {
     fn resume(&self, command: &mut Command) -> Result<Resumed> {
         fs::create_dir(self.path("stopped"))?;
         let (logged, start) = (self.log_since(0).len(), time_of_day()?);
-        let status = self.start(command)?.wait()?;
+        let mut child = self.start(command)?;
+        let deadline = Instant::now() + RESUME_TIMEOUT;
+        while child.try_wait()?.is_none() {
+            if Instant::now() > deadline {
+                kill_process_group(Pid::from_child(&child), Signal::KILL)?;
+                break;
+            }
+            sleep(Duration::from_millis(50));
+        }
+        let status = child.wait()?;
         let resumed_at = values_of("resumed ", &self.log_since(logged))
             .first()
             .copied();

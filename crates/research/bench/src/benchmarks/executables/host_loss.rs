@@ -71,7 +71,8 @@ fn processes_on(workload: &Workload, host: &str) -> Vec<u32> {
 }
 
 /// Returns the milliseconds beyond the failure timeout until a workload of `mebibytes` computes
-/// again, and until it has completed a pass over its memory.
+/// again, and until it has completed a pass over its memory. The first can be negative, because the
+/// timeout starts with the host's last message.
 fn lose_host(mebibytes: u32) -> Result<(f64, f64)> {
     let workload = Workload::compile()?;
     let shell = workload.directory.path().join("ssh");
