@@ -11,7 +11,8 @@ use procfs_core::process::Status;
 
 use super::Namespace;
 use crate::procfs;
-use crate::sys::Pid;
+use crate::sys::{Pid, ptrace};
+use crate::tracer::Tracee;
 
 /// The flag in `/proc/PID/stat` of a thread that has begun to exit.
 const PF_EXITING: u32 = 4;
@@ -61,6 +62,16 @@ pub(crate) fn is_exiting(tid: Pid) -> bool {
     }
 }
 
+/// Returns the flags with which the stopped `creator` is creating a process, if they are readable.
+fn clone_flags(creator: Tracee) -> Option<u64> {
+    let registers = ptrace::registers(creator.tid).ok()?;
+    match registers.syscall_number() {
+        libc::SYS_clone => Some(registers.argument(0)),
+        libc::SYS_clone3 => creator.read(registers.argument(0)).ok(),
+        _ => None,
+    }
+}
+
 /// The PID namespaces that the job has created.
 #[derive(Debug, Default)]
 pub(crate) struct PidNamespaces {
@@ -69,9 +80,18 @@ pub(crate) struct PidNamespaces {
     latest_ids: BTreeMap<PathBuf, Pid>,
     /// The outer ids of the processes whose inner id is [`INIT`].
     inits: BTreeSet<Pid>,
+    /// Whether a call such as `unshare` may have chosen a namespace for the children of a process.
+    pub(crate) may_be_unshared: bool,
 }
 
 impl PidNamespaces {
+    /// Returns whether the process that the stopped `creator` is reporting may be in a new
+    /// namespace. This is much cheaper than looking at that process.
+    pub(crate) fn may_be_created_by(&self, creator: Tracee) -> bool {
+        let flags = clone_flags(creator);
+        self.may_be_unshared || flags.is_none_or(|it| it & libc::CLONE_NEWPID as u64 != 0)
+    }
+
     /// Notes the new or restored thread or process `child`, which may have exited already.
     pub(crate) fn on_spawned(&mut self, child: Pid) {
         // Unlike its other namespaces, the PID namespace of a process never changes.

@@ -53,6 +53,23 @@ impl Vdso {
         Ok(Self { range, offsets })
     }
 
+    /// Like [`find`](Self::find), for a process whose auxiliary vector has the vDSO's `start`. Only
+    /// the first call reads the mappings.
+    pub(crate) fn at(tracee: Tracee, start: u64) -> Result<Self> {
+        static FIRST: OnceLock<Vdso> = OnceLock::new();
+        let first = match FIRST.get() {
+            Some(first) => first,
+            None => {
+                let first = Self::find(tracee, &procfs::maps(tracee.pid)?)?;
+                FIRST.get_or_init(|| first)
+            }
+        };
+        Ok(Self {
+            range: start..start + (first.range.end - first.range.start),
+            offsets: first.offsets.clone(),
+        })
+    }
+
     fn read_offsets(tracee: Tracee, range: &Range<u64>) -> Result<BTreeMap<i64, u64>> {
         const ACTION: &str = "read the vDSO";
         let mut bytes = vec![0; (range.end - range.start) as usize];

@@ -480,6 +480,11 @@ pub(crate) fn set_registers(tid: Pid, mut registers: Registers) -> io::Result<()
     transfer(libc::PTRACE_SETREGS, tid, 0, &mut registers).map(drop)
 }
 
+/// Writes `word` to the private memory of a stopped thread, even if that is read-only.
+pub(crate) fn write_word(tid: Pid, address: u64, word: u64) -> io::Result<()> {
+    control(libc::PTRACE_POKETEXT, tid, address, word)
+}
+
 pub(crate) fn signal_mask(tid: Pid) -> io::Result<u64> {
     get(libc::PTRACE_GETSIGMASK, tid)
 }

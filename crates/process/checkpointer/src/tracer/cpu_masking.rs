@@ -58,7 +58,7 @@ impl ProcessTree {
     /// Applies the job's CPU level, if any, to process `pid`, which has just executed a program.
     pub(super) fn apply_cpu_level_after_exec(&mut self, pid: Pid) -> Result<()> {
         if let Some(level) = self.cpu_level
-            && self.processes.get(pid).has_injected_code()
+            && self.processes.get(pid).is_prepared()
             && self.enable_faulting(Tracee::main(pid))?
         {
             self.processes.get(pid).executable.cpu = level.features();

@@ -49,7 +49,7 @@ enum Caller {
 impl Caller {
     /// Returns which kind of code in `process` has made `call`.
     fn of(call: &Syscall, process: &Process) -> Self {
-        if !process.has_injected_code() {
+        if !process.is_prepared() {
             Self::Unprepared
         } else if process.executable.loader.contains(&call.instruction) {
             Self::Loader

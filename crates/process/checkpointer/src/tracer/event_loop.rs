@@ -121,11 +121,11 @@ impl ProcessTree {
         ];
         let timeout = timeout.and_then(|it| Timespec::try_from(it).ok());
         rustix::io::retry_on_intr(|| poll(&mut sources, timeout.as_ref())).context("poll")?;
-        let [is_woken, _, has_reply] = sources.map(|source| !source.revents().is_empty());
+        let [is_woken, has_signal, has_reply] = sources.map(|source| !source.revents().is_empty());
 
         // Consume the notifications, so that the next poll sleeps again. The caller fetches the
         // events and replies themselves.
-        self.namespaces.drain_signals();
+        if has_signal { self.namespaces.drain_signals(); }
         if has_reply {
             self.io_threads.reset();
         }

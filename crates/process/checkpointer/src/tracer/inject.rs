@@ -5,6 +5,9 @@
 //!
 //! That part (`RESERVED`) starts with the stub and the fast path's `HANDLER`. The batch is copied
 //! to `DATA`, which follows them. `OVERFLOW` extends `DATA`, and is mapped only for a large batch.
+//!
+//! A process gets all this with its first batch, and its forks inherit it. Most processes of a
+//! script end before they see a checkpoint, and so never pay for it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,10 +19,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::reserved::{DATA, HANDLER, OVERFLOW, RESERVED};
 use super::{Events, Tracee};
-use crate::arch::{Registers, handler, stub};
+use crate::arch::{Registers, SYSCALL_BYTES, SYSCALL_CODE, handler, stub};
 use crate::error::{Context as _, Error, Result, unsupported};
-use crate::memory::PAGE_BYTES;
-use crate::sys::ptrace::{self, Stop};
+use crate::procfs::{self, Vma};
+use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::{self, Pid};
 
 /// The indexes of the first argument and of the result in an entry of the stub's table.
@@ -63,11 +66,7 @@ impl Batch {
 
     /// Adds a call that maps readable memory with the additional `access`.
     pub(crate) fn map(&mut self, action: &'static str, range: Range<u64>, access: i32) {
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
-        let length = range.end - range.start;
-        let access = (access | libc::PROT_READ) as u64;
-        let arguments = [range.start, length, access, flags, !0];
+        let arguments = mmap_arguments(range, access, libc::MAP_FIXED_NOREPLACE);
         self.call(action, libc::SYS_mmap, &arguments);
     }
 
@@ -106,10 +105,7 @@ impl Batch {
 
     /// Returns the result of a call after the batch has run.
     pub(crate) fn result(&self, index: usize) -> io::Result<u64> {
-        match self.calls[index][RESULT] as i64 {
-            error @ -4095..0 => Err(io::Error::from_raw_os_error(-error as i32)),
-            value => Ok(value as u64),
-        }
+        decode_result(self.calls[index][RESULT] as i64)
     }
 
     /// Returns the error of the first call that has failed although it must succeed.
@@ -125,32 +121,28 @@ impl Batch {
 }
 
 impl Events {
-    /// Installs the tracer's code in a process that has just executed a program: the *stub*, which
-    /// executes batches of system calls for the tracer, and the handler of the fast path.
-    ///
-    /// Only the process itself can map the memory for that code. A temporary copy of the stub
-    /// therefore runs first, in the page of the program's entry point.
-    pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
-        // The calls that the temporary stub will make: map the code, and the memory for batches.
-        let mut batch = Batch::default();
-        batch.map(INSTALL, RESERVED.start..DATA, libc::PROT_EXEC);
-        batch.map(INSTALL, DATA..OVERFLOW.start, libc::PROT_WRITE);
+    /// Installs the tracer's code in the process of a stopped thread, unless it is there already:
+    /// the *stub*, which executes batches of system calls for the tracer, and the handler of the
+    /// fast path. The thread's registers and signal mask are preserved, and the other threads of
+    /// the process may be running.
+    pub(crate) fn ensure_stub(&mut self, tracee: Tracee) -> Result<()> {
+        if has_stub(tracee) {
+            return Ok(());
+        }
+        // Only the process itself can map the memory, so borrow one of its instructions.
+        let site = find_syscall_instruction(tracee)?;
+        self.borrow_thread(tracee, |thread| {
+            let whole = RESERVED.start..OVERFLOW.start;
+            thread.map(site, whole, libc::PROT_EXEC, libc::MAP_FIXED_NOREPLACE)?;
+            let data = DATA..OVERFLOW.start;
+            thread.map(site, data, libc::PROT_WRITE, libc::MAP_FIXED)?;
 
-        let registers = store_execve_result(tracee)?;
-        let entry_page = registers.instruction_pointer() & !(PAGE_BYTES - 1);
-        let unused_stack = registers.stack_pointer() - PAGE_BYTES;
-        let program_code: [u8; stub::BYTES] = tracee.read(entry_page).context(INSTALL)?;
-        let memory = tracee.open_memory().context(INSTALL)?;
-        let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(INSTALL);
-        write(entry_page, &stub::CODE)?;
-        let mapped = self.run_at(tracee, &mut batch, entry_page, unused_stack);
-        // Restore the program's code even if the mapping has failed.
-        let restored = write(entry_page, &program_code);
-        mapped.and(restored)?;
-
-        // Fill the new mapping. Writes through `/proc/PID/mem` ignore its lack of write permission.
-        write(HANDLER, &handler::CODE)?;
-        write(RESERVED.start, &stub::CODE)
+            // Writes through `/proc/PID/mem` ignore the lack of write permission.
+            let memory = tracee.open_memory().context(INSTALL)?;
+            let write = |address, code: &[u8]| memory.write_all_at(code, address).context(INSTALL);
+            write(HANDLER, &handler::CODE)?;
+            write(RESERVED.start, &stub::CODE)
+        })
     }
 
     /// Makes a stopped thread execute the system calls of `batch`, and stores their results there.
@@ -162,9 +154,11 @@ impl Events {
         let end = DATA + (batch.data.len() + batch.calls.as_bytes().len()) as u64;
         let is_empty = end == DATA;
         if is_empty {
-            Ok(())
-        } else if end <= OVERFLOW.start {
-            self.run_at(tracee, batch, RESERVED.start, DATA)
+            return Ok(());
+        }
+        self.ensure_stub(tracee)?;
+        if end <= OVERFLOW.start {
+            self.run_in_stub(tracee, batch)
         } else if end <= OVERFLOW.end {
             self.run_with_overflow(tracee, batch, end)
         } else {
@@ -181,7 +175,7 @@ impl Events {
         let length = end - OVERFLOW.start;
         shrink.call(ACTION, libc::SYS_munmap, &[OVERFLOW.start, length]);
 
-        let mut run = |batch: &mut Batch| self.run_at(tracee, batch, RESERVED.start, DATA);
+        let mut run = |batch: &mut Batch| self.run_in_stub(tracee, batch);
         run(&mut extend)?;
         let result = run(batch);
         // Unmap the extension even if the batch has failed.
@@ -189,21 +183,22 @@ impl Events {
         result.and(unmapped)
     }
 
-    /// Makes a stopped thread execute the system calls of `batch`, with the injected stub whose
-    /// code is at the address `code`. Fails if a call has failed that must succeed.
+    /// Makes a stopped thread execute the system calls of `batch` in the stub. Fails if a call has
+    /// failed that must succeed.
     ///
-    /// The batch is copied to the address `data` in the process, and back afterwards with the
+    /// The batch is copied to the address `DATA` in the process, and back afterwards with the
     /// results and with whatever the calls have written.
-    fn run_at(&mut self, tracee: Tracee, batch: &mut Batch, code: u64, data: u64) -> Result<()> {
+    fn run_in_stub(&mut self, tracee: Tracee, batch: &mut Batch) -> Result<()> {
         // The memory that the arguments point to comes first, and the table of calls follows it.
         let mut memory = [&batch.data[..], batch.calls.as_bytes()].concat();
-        let table = data + batch.data.len() as u64;
+        let table = DATA + batch.data.len() as u64;
         tracee
-            .write(data, &memory[..])
+            .write(DATA, &memory[..])
             .context("write to the program's memory")?;
-        self.run_stub(tracee, code, table, batch.calls.len() as u64)?;
+        let count = batch.calls.len() as u64;
+        self.borrow_thread(tracee, |thread| thread.run_stub(table, count))?;
         tracee
-            .read_bytes(data, &mut memory)
+            .read_bytes(DATA, &mut memory)
             .context("read the program's memory")?;
         let results = memory.split_off(batch.data.len());
         batch.data = memory;
@@ -211,77 +206,169 @@ impl Events {
         batch.check_required_calls()
     }
 
-    /// Makes a stopped thread run the injected stub at the address `code`, which executes the
-    /// `count` system calls that are listed at the address `table`. Signals are blocked meanwhile,
-    /// and the thread's registers and signal mask are restored afterwards.
-    fn run_stub(&mut self, tracee: Tracee, code: u64, table: u64, count: u64) -> Result<()> {
+    /// Lets `action` run the tracer's code in a stopped thread. Signals are blocked meanwhile, and
+    /// the thread's registers and signal mask are restored afterwards.
+    fn borrow_thread(
+        &mut self,
+        tracee: Tracee,
+        action: impl FnOnce(&mut BorrowedThread<'_>) -> Result<()>,
+    ) -> Result<()> {
         let tid = tracee.tid;
-        let saved = ptrace::registers(tid).context(RUN)?;
         let mask = ptrace::signal_mask(tid).context(RUN)?;
-
-        // Point the thread at the stub, and pass `table` and `count` in registers.
-        let mut registers = saved;
-        stub::enter(&mut registers, code, table, count);
+        let mut thread = BorrowedThread {
+            events: self,
+            tid,
+            saved: ptrace::registers(tid).context(RUN)?,
+            has_discarded_sigstop: false,
+        };
         ptrace::set_signal_mask(tid, u64::MAX).context(RUN)?;
+        let result = action(&mut thread);
+
+        ptrace::set_registers(tid, thread.saved).context(RUN)?;
+        ptrace::set_signal_mask(tid, mask).context(RUN)?;
+        if thread.has_discarded_sigstop {
+            sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;
+        }
+        result
+    }
+}
+
+/// A thread that runs the tracer's code.
+///
+/// Each method leaves the thread at a stop in the kernel's code for delivering signals. If its own
+/// registers are those of an interrupted blocking call, the kernel restarts the call from there.
+struct BorrowedThread<'a> {
+    events: &'a mut Events,
+    tid: Pid,
+    /// The thread's own registers.
+    saved: Registers,
+    /// SIGSTOP cannot be blocked. One that arrives is discarded, and must be sent again afterwards.
+    has_discarded_sigstop: bool,
+}
+
+impl BorrowedThread<'_> {
+    /// Runs the stub, which executes the `count` system calls that are listed at the address
+    /// `table`. The stub announces its end by sending itself a SIGSTOP.
+    fn run_stub(&mut self, table: u64, count: u64) -> Result<()> {
+        let tid = self.tid;
+        let mut registers = self.saved;
+        stub::enter(&mut registers, RESERVED.start, table, count);
         ptrace::set_registers(tid, registers).context(RUN)?;
 
-        // The stub announces its end by sending itself a SIGSTOP, at the offset `stub::END`.
-        let has_discarded_sigstop = self.run_until_stub_ends(tid, code + stub::END)?;
+        let is_at_end = || -> Result<bool> {
+            let registers = ptrace::registers(tid).context(RUN)?;
+            Ok(registers.instruction_pointer() == RESERVED.start + stub::END)
+        };
+        loop {
+            ptrace::resume(tid, 0).context(RUN)?;
+            match self.events.wait_for(tid)? {
+                Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(()),
+                // A SIGCONT causes this stop, and discards pending SIGSTOPs. If the stub's own is
+                // gone, waiting for it would never end.
+                Stop::Interrupted if is_at_end()? && !has_pending_sigstop(tid)? => return Ok(()),
+                stop => self.ignore(stop)?,
+            }
+        }
+    }
 
-        // The saved registers may be those of an interrupted blocking call. The kernel restarts
-        // such a call when a thread leaves a signal-delivery stop, which that SIGSTOP has caused.
-        ptrace::set_registers(tid, saved).context(RUN)?;
-        ptrace::set_signal_mask(tid, mask).context(RUN)?;
-        // A real SIGSTOP cannot be blocked. If one was discarded while the stub ran, send it again.
-        if has_discarded_sigstop {
-            sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;
+    /// Maps readable memory with the additional `access`, without the stub. `site` is the address
+    /// of any `syscall` instruction, and `placement` is a flag such as `MAP_FIXED`.
+    fn map(&mut self, site: u64, range: Range<u64>, access: i32, placement: i32) -> Result<()> {
+        let tid = self.tid;
+        let mut registers = self.saved;
+        registers.jump_to(site);
+        ptrace::set_registers(tid, registers).context(INSTALL)?;
+
+        // The thread may have to leave a call of its own first, which overwrites the register for
+        // the number. So choose the call only once the instruction has entered the kernel.
+        self.run_to_syscall_stop(|it| !it.has_returned() && it.instruction == site + SYSCALL_BYTES)?;
+        let mut registers = ptrace::registers(tid).context(INSTALL)?;
+        registers.set_syscall_number(libc::SYS_mmap);
+        registers.set_arguments(mmap_arguments(range.clone(), access, placement));
+        ptrace::set_registers(tid, registers).context(INSTALL)?;
+        let exit = self.run_to_syscall_stop(Syscall::has_returned)?;
+
+        // This stop precedes the next instruction.
+        ptrace::interrupt(tid).context(INSTALL)?;
+        ptrace::resume(tid, 0).context(INSTALL)?;
+        let stop = self.events.wait_for(tid)?;
+        self.ignore(stop)?;
+
+        // Before Linux 4.17, `MAP_FIXED_NOREPLACE` only makes the address a hint.
+        if decode_result(exit.result()).context(INSTALL)? != range.start {
+            return Err(io::Error::from_raw_os_error(libc::EEXIST)).context(INSTALL);
         }
         Ok(())
     }
 
-    /// Resumes thread `tid` until the injected stub has finished, which it announces by sending
-    /// itself a SIGSTOP that arrives at the address `end`.
-    ///
-    /// Returns whether another SIGSTOP has arrived meanwhile. That signal cannot be blocked, so it
-    /// is discarded here, and the caller must send it again.
-    fn run_until_stub_ends(&mut self, tid: Pid, end: u64) -> Result<bool> {
-        let is_at_end = || -> Result<bool> {
-            Ok(ptrace::registers(tid).context(RUN)?.instruction_pointer() == end)
-        };
-        let mut has_discarded_sigstop = false;
+    /// Runs the thread to the next entry or exit of a system call that `is_wanted`.
+    fn run_to_syscall_stop(&mut self, is_wanted: impl Fn(&Syscall) -> bool) -> Result<Syscall> {
         loop {
-            ptrace::resume(tid, 0).context(RUN)?;
-            match self.wait_for(tid)? {
-                Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(has_discarded_sigstop),
-                Stop::Signal(libc::SIGSTOP) => has_discarded_sigstop = true,
-                // A SIGCONT causes this stop, and discards pending SIGSTOPs. If the stub's own is
-                // gone, waiting for it would never end.
-                Stop::Interrupted if is_at_end()? && !has_pending_sigstop(tid)? => {
-                    return Ok(has_discarded_sigstop);
+            ptrace::resume_to_syscall(self.tid, 0).context(RUN)?;
+            let stop = self.events.wait_for(self.tid)?;
+            if stop == Stop::Syscall {
+                let call = ptrace::syscall(self.tid).context(RUN)?;
+                if is_wanted(&call) {
+                    return Ok(call);
                 }
-                // All other signals are blocked, so the stub has faulted.
-                Stop::Signal(signal) => {
-                    return Err(io::Error::other(format!("signal {signal}"))).context(RUN);
-                }
-                _ => {}
             }
+            self.ignore(stop)?;
         }
+    }
+
+    /// Passes over a `stop` that the caller is not waiting for.
+    fn ignore(&mut self, stop: Stop) -> Result<()> {
+        match stop {
+            Stop::Signal(libc::SIGSTOP) => self.has_discarded_sigstop = true,
+            // All other signals are blocked, so the thread has faulted.
+            Stop::Signal(signal) => {
+                return Err(io::Error::other(format!("signal {signal}"))).context(RUN);
+            }
+            _ => {}
+        }
+        Ok(())
     }
 }
 
-/// Stores the result of a successful `execve` in the registers of a thread that is still inside
-/// that call, and returns them. The thread will return from the call straight into the stub, so the
-/// registers that it gets back afterwards must contain the result already.
-///
-/// Fails for a 32-bit program, which cannot run the stub.
-fn store_execve_result(tracee: Tracee) -> Result<Registers> {
-    let mut registers = ptrace::registers(tracee.tid).context(INSTALL)?;
-    if !registers.is_64_bit() {
-        return unsupported("runs 32-bit code");
+/// Returns whether the process of `tracee` has the stub.
+pub(super) fn has_stub(tracee: Tracee) -> bool {
+    let code = tracee.read::<[u8; stub::BYTES]>(RESERVED.start);
+    code.is_ok_and(|it| it == stub::CODE)
+}
+
+/// Returns the address of a `syscall` instruction in the process of `tracee`. The vDSO is searched
+/// first, because it is small, and the program's other threads do not change it.
+fn find_syscall_instruction(tracee: Tracee) -> Result<u64> {
+    let mut mappings = procfs::maps(tracee.pid)?;
+    mappings.retain(|it| it.protection & libc::PROT_EXEC != 0);
+    mappings.sort_by_key(|it| !it.is_named("[vdso]"));
+    for Vma { range, .. } in mappings {
+        let mut code = vec![0; (range.end - range.start) as usize];
+        if tracee.read_bytes(range.start, &mut code).is_ok()
+            && let Some(offset) = memchr::memmem::find(&code, &SYSCALL_CODE)
+        {
+            return Ok(range.start + offset as u64);
+        }
     }
-    registers.set_result(0);
-    ptrace::set_registers(tracee.tid, registers).context(INSTALL)?;
-    Ok(registers)
+    // Nothing is readable in a process that has been killed.
+    ptrace::registers(tracee.tid).context(INSTALL)?;
+    unsupported("has no readable code that makes a system call")
+}
+
+/// Returns the arguments of an `mmap` for readable, anonymous memory with the additional `access`.
+fn mmap_arguments(range: Range<u64>, access: i32, placement: i32) -> [u64; 6] {
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE | placement;
+    let access = access | libc::PROT_READ;
+    let length = range.end - range.start;
+    [range.start, length, access as u64, flags as u64, !0, 0]
+}
+
+/// Converts the value that a system call has returned.
+fn decode_result(value: i64) -> io::Result<u64> {
+    match value {
+        -4095..0 => Err(io::Error::from_raw_os_error(-value as i32)),
+        _ => Ok(value as u64),
+    }
 }
 
 /// Returns whether a SIGSTOP is in the signal queue of thread `tid` itself.

@@ -138,7 +138,7 @@ impl ProcessTree {
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
         tree.finish_setup(launch, Start::Fresh)?;
-        tree.tasks.get(pid).recognize_command();
+        tree.tasks.get(pid).recognize_command(None);
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
     }
@@ -192,7 +192,8 @@ impl ProcessTree {
         // Each address space of the job gets a unique number, and this one takes the initial value
         // of the counter.
         let first_space_number = self.processes.last_space;
-        process.on_executed(&mut self.events, first_space_number)?;
+        process.on_executed(first_space_number)?;
+        self.events.ensure_stub(Tracee::main(pid))?;
         self.processes.by_id.insert(pid, process);
         Ok(())
     }
@@ -379,7 +380,8 @@ pub(crate) fn start_idle(
         ptrace::resume(pid, 0).context(ACTION)?;
     }
     let main = Tracee::main(pid);
-    events.install_stub(main)?;
+    super::process::store_execve_result(main)?;
+    events.ensure_stub(main)?;
     Ok(main)
 }
 

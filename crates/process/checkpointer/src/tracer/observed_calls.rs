@@ -10,6 +10,7 @@ use libc::{
     SYS_rt_sigtimedwait, c_int,
 };
 
+use super::inject::has_stub;
 use super::syscall_policy::Observed;
 use super::termination_signals::{after_sigpending, before_sigtimedwait};
 use super::{Host, ProcessTree, Tracee, fast_path, kernel_state, translation};
@@ -42,6 +43,7 @@ impl ProcessTree {
             // A call such as `unshare` or `chroot`, with which the job sets up a container.
             Observed::Confinement => {
                 self.note_changed_file_access(tracee);
+                self.containers.pid_namespaces.may_be_unshared = true;
                 self.before_confinement(tracee, call)?;
             }
             Observed::SendSignal { argument } => {
@@ -52,7 +54,7 @@ impl ProcessTree {
             Observed::InspectSignals => {
                 if call.number == SYS_rt_sigtimedwait {
                     // Ensure that the call gets a `siginfo_t` buffer, which will name the sender.
-                    before_sigtimedwait(tracee, &call, process)?;
+                    before_sigtimedwait(tracee, &call)?;
                 }
                 self.await_result(tracee, call);
             }
@@ -155,7 +157,7 @@ impl ProcessTree {
         if kernel_state::adds_seccomp_filter(&call) {
             self.note_sandbox(tracee);
             // The program's own filter could forbid the calls that the injected fast path makes.
-            if self.processes.get(tracee.pid).has_injected_code() {
+            if has_stub(tracee) {
                 fast_path::disable(tracee)?;
             }
         } else if call.number == SYS_landlock_restrict_self {
@@ -198,7 +200,7 @@ impl ProcessTree {
     fn can_follow_containers(&mut self, tracee: Tracee) -> bool {
         namespaces::are_permitted()
             && !self.may_distribute
-            && self.processes.get(tracee.pid).has_injected_code()
+            && self.processes.get(tracee.pid).is_prepared()
             && self.tasks.get(tracee.tid).obstacle.is_none()
     }
 

@@ -253,10 +253,20 @@ impl ProcessTree {
     /// Stops the threads that run on this host.
     pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
         let paused = self.stop_threads(host).and_then(|()| self.check_stopped());
+        let paused = paused.and_then(|()| self.prepare_for_capture());
         if paused.is_err() {
             self.resume()?;
         }
         paused
+    }
+
+    /// Injects the stub into the paused processes that have not needed it so far.
+    fn prepare_for_capture(&mut self) -> Result<()> {
+        let prepared = self.for_each(|process| {
+            let prepared = process.state.prepare_for_capture(process.events);
+            prepared.map_err(super::processes::refuse_if_system_error)
+        });
+        prepared.map(drop)
     }
 
     /// Checks that no paused process has been killed. Otherwise, memory that was read during the
@@ -293,7 +303,7 @@ impl ProcessTree {
             {
                 return unsupported("shares its address space with another process");
             }
-            // The tracer could not inject its code after the process's latest `execve`.
+            // The tracer could not prepare the process after its latest `execve`.
             if let Some(reason) = &state.unprepared_reason {
                 return unsupported(reason);
             }

@@ -1,7 +1,7 @@
 //! The state that the companion keeps about one process, as opposed to the whole job.
 //!
-//! After each `execve`, the tracer *prepares* a process for checkpoints. Among other things, it
-//! injects the *stub*, through which it makes the process execute a [`Batch`] of system calls.
+//! After each `execve`, the tracer *prepares* a process for checkpoints. It later injects the
+//! *stub*, through which it makes the process execute a [`Batch`] of system calls.
 //!
 //! The *companion* is the Plurix process that runs the tracer. Each address space has a unique
 //! number, its `space`. A *family* is a process that has called `execve`, with its forks that have
@@ -15,12 +15,13 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, Events, Observed, RESERVED, Tasks, Tracee};
-use crate::arch::{self, HOST_LAYOUT, RegisterLayout, stub};
+use super::inject::has_stub;
+use super::{Batch, Events, InitialStack, Observed, RESERVED, Tasks, Tracee};
+use crate::arch::{self, HOST_LAYOUT, RegisterLayout, Registers, stub};
 use crate::container::Containers;
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Result, unsupported};
 use crate::files::{FileCalls, FileId, Files};
-use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
+use crate::image::{CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
 use crate::sys::abi::SignalAction;
 use crate::sys::{Pid, ptrace};
@@ -28,6 +29,7 @@ use crate::{CpuFeatures, RangeSet, procfs};
 
 /// Separates the randomized addresses of executables from those of other mappings.
 const MMAP_BASE_MIN: u64 = 0x6800_0000_0000;
+const EXAMINE: &str = "examine a new program";
 
 /// One process of the job.
 #[derive(Debug, Default)]
@@ -43,7 +45,7 @@ pub(crate) struct Process {
     pub(crate) space: u64,
     /// Changes whenever another process may have received a copy of the address space.
     pub(crate) forks: u64,
-    /// Why the address space has no stub, phrased to follow "the program".
+    /// Why the address space cannot get the stub, phrased to follow "the program".
     pub(super) unprepared_reason: Option<String>,
     /// Set while the process uses the address space of its parent, as after `vfork`.
     pub(super) vfork_child_since: Option<Instant>,
@@ -83,7 +85,7 @@ pub(crate) struct Executable {
     pub(crate) loader: Range<u64>,
     /// The address that follows the main thread's stack.
     pub(crate) stack_end: u64,
-    /// The address below which the kernel places new mappings, if the initial mappings reveal it.
+    /// The address below which the kernel places new mappings, if a checkpoint has found it.
     pub(crate) mmap_base: Option<u64>,
     pub(crate) vdso: Vdso,
     pub(crate) cpu: CpuFeatures,
@@ -160,7 +162,7 @@ impl Process {
     }
 
     /// Returns whether the tracer could prepare the process for checkpoints after its `execve`.
-    pub(super) fn has_injected_code(&self) -> bool {
+    pub(super) fn is_prepared(&self) -> bool {
         self.unprepared_reason.is_none()
     }
 
@@ -181,31 +183,30 @@ impl Process {
     }
 
     /// Prepares the process for checkpoints after it has executed a program: resets the state that
-    /// `execve` discards, installs the tracer's injected code, and records the new memory layout.
-    /// `space` is the unique number of the new address space.
-    pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
+    /// `execve` discards, and records the new memory layout. `space` is the unique number of the
+    /// new address space. Returns the program's stack.
+    pub(super) fn on_executed(&mut self, space: u64) -> Result<InitialStack> {
         let former_path = std::mem::take(&mut self.executable).path;
         self.reset_address_space(space);
 
         let main = Tracee::main(self.pid);
-        events.install_stub(main)?;
-        let maps = procfs::maps(self.pid)?;
+        let registers = store_execve_result(main)?;
+        let stack = InitialStack::read(main, registers.stack_pointer()).context(EXAMINE)?;
         // Patch the dynamic loader and the minimum size of signal stacks, so that the process can
         // be restored on a CPU with more vector registers.
-        arch::make_portable(main, &maps)?;
-        let vdso = Vdso::find(main, &maps)?;
+        arch::make_portable(main, registers.instruction_pointer(), &stack)?;
+        let vdso = match stack.auxiliary_value(libc::AT_SYSINFO_EHDR) {
+            Some(start) => Vdso::at(main, start)?,
+            None => Vdso::default(),
+        };
         // Without a time namespace, the vDSO must be patched to continue a restored job's clocks.
         if super::translation::shifts_clocks() {
             vdso.shift_clocks(main)?;
         }
         self.vdso_code = vdso.range.clone();
 
-        // Record the memory layout, which a restore reproduces.
-        let stack = maps.iter().find(|it| it.is_named("[stack]"));
-        let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
         self.executable = Executable {
-            stack_end,
-            mmap_base: find_mmap_base(&maps, stack_end),
+            stack_end: stack.end(),
             // Forks inherit this number, so it identifies the processes that may share pages.
             family: space,
             path: executed_path(self.pid, former_path),
@@ -214,6 +215,16 @@ impl Process {
             register_layouts: vec![HOST_LAYOUT.clone()],
             ..Executable::default()
         };
+        Ok(stack)
+    }
+
+    /// Completes the preparation of a paused process with the parts that only a checkpoint needs.
+    pub(super) fn prepare_for_capture(&mut self, events: &mut Events) -> Result<()> {
+        events.ensure_stub(Tracee::main(self.pid))?;
+        if self.executable.mmap_base.is_none() {
+            let maps = procfs::maps(self.pid)?;
+            self.executable.mmap_base = find_mmap_base(&maps, self.executable.stack_end);
+        }
         Ok(())
     }
 
@@ -243,6 +254,11 @@ impl Process {
         let is_main_thread = tracee.tid == self.pid;
         let has_other_thread = tasks.on_exit_call(tracee);
         if is_main_thread && has_other_thread {
+            // An obstacle prevents checkpoints anyway, and may be a seccomp filter that forbids the
+            // calls with which the stub is injected.
+            if tasks.get(tracee.tid).obstacle.is_some() && !has_stub(tracee) {
+                return Ok(());
+            }
             wake_joiner(events, tracee)?;
             // With all signals blocked, the thread sleeps forever at the end of the injected stub.
             ptrace::set_signal_mask(tracee.tid, u64::MAX).context(ACTION)?;
@@ -260,6 +276,21 @@ impl Process {
     }
 }
 
+/// Stores the result of a successful `execve` in the registers of a thread that is still inside
+/// that call, and returns them. If the thread returns from the call straight into the tracer's
+/// code, the registers that it gets back afterwards must contain the result already.
+///
+/// Fails for a 32-bit program, which cannot run the stub.
+pub(super) fn store_execve_result(tracee: Tracee) -> Result<Registers> {
+    let mut registers = ptrace::registers(tracee.tid).context(EXAMINE)?;
+    if !registers.is_64_bit() {
+        return unsupported("runs 32-bit code");
+    }
+    registers.set_result(0);
+    ptrace::set_registers(tracee.tid, registers).context(EXAMINE)?;
+    Ok(registers)
+}
+
 /// Looks up `key` in an auxiliary `vector`, which consists of pairs of 64-bit keys and values.
 fn auxiliary_value(vector: &[u8], key: u64) -> Option<u64> {
     let (words, _) = vector.as_chunks::<8>();
@@ -269,11 +300,14 @@ fn auxiliary_value(vector: &[u8], key: u64) -> Option<u64> {
     Some(value)
 }
 
-/// Returns the address from which the kernel places new mappings downward. In the `maps` of a new
-/// program, that is the end of the highest mapping below the stack, other than the executable's.
+/// Returns the address from which the kernel places new mappings downward. That is the end of the
+/// highest mapping below the stack, other than the executable's.
 fn find_mmap_base(maps: &[procfs::Vma], stack_end: u64) -> Option<u64> {
+    /// The kernel reserves at least this much for the stack, which guard pages may have split.
+    const STACK_GAP_MIN: u64 = 128 << 20;
+    let highest = stack_end.saturating_sub(STACK_GAP_MIN);
     let mut mapping_ends = maps.iter().map(|vma| vma.range.end);
-    mapping_ends.rfind(|end| (MMAP_BASE_MIN..stack_end).contains(end))
+    mapping_ends.rfind(|end| (MMAP_BASE_MIN..=highest).contains(end))
 }
 
 /// Returns the path of the file that process `pid` has just executed. A program that executes

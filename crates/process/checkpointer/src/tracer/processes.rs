@@ -1,16 +1,16 @@
 //! The processes of a job, from `fork` to their exit.
 //!
-//! After each `execve`, the tracer *prepares* a process for checkpoints: it *injects* its own code,
-//! and records the executable's path and the memory layout. An unprepared process prevents
-//! checkpoints. A *family* is a process that has called `execve`, with its forks that have not.
-//! Its members may share copy-on-write pages.
+//! After each `execve`, the tracer *prepares* a process for checkpoints: it records the
+//! executable's path and the memory layout. An unprepared process prevents checkpoints. A *family*
+//! is a process that has called `execve`, with its forks that have not. Its members may share
+//! copy-on-write pages.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::time::Instant;
 
-use super::{Events, Process, Tracee};
+use super::{InitialStack, Process, Tracee};
 use crate::arch;
 use crate::container::nested_ids;
 use crate::error::{Error, Result};
@@ -25,6 +25,8 @@ pub(crate) struct Processes {
     pub(crate) by_id: BTreeMap<Pid, Process>,
     /// The latest [`Process::space`].
     pub(crate) last_space: u64,
+    /// Whether the [fast path](super::fast_path) of any process may have cached its process id.
+    pub(super) has_cached_pids: bool,
 }
 
 impl Processes {
@@ -52,7 +54,8 @@ impl Processes {
     pub(crate) fn on_forked(&mut self, parent: Pid, pid: Pid) {
         // The injected code caches its process id, and the child's memory still has the parent's.
         // Zero clears that cache.
-        super::fast_path::set_cached_pid(Tracee::main(pid), 0);
+        if self.has_cached_pids {
+ super::fast_path::set_cached_pid(Tracee::main(pid), 0); }
         let child = self.new_child_record(parent, pid);
 
         // A restore passes each process as a fork of the first one. That includes the first itself,
@@ -122,20 +125,25 @@ impl Processes {
     /// Prepares process `pid` for checkpoints after it has executed a program, which has given it a
     /// new, uniquely numbered address space.
     ///
-    /// If the preparation fails, the program still runs. The stored reason then prevents
-    /// checkpoints.
-    pub(super) fn on_executed(&mut self, pid: Pid, events: &mut Events) -> Result<()> {
+    /// `finish` completes the preparation. If that fails, the program still runs, and the stored
+    /// reason prevents checkpoints. Otherwise this returns the program's stack.
+    pub(super) fn on_executed(
+        &mut self,
+        pid: Pid,
+        finish: impl FnOnce() -> Result<()>,
+    ) -> Result<Option<InitialStack>> {
         let space = self.new_space_number();
         let process = self.get(pid);
-        let prepared = process.on_executed(events, space);
-        process.unprepared_reason = match prepared {
-            Ok(()) => None,
-            Err(Error::Unsupported(reason)) => Some(reason),
-            Err(error @ Error::System { .. }) => Some(format!("cannot be examined ({error})")),
+        let prepared = process.on_executed(space);
+        let prepared = prepared.and_then(|stack| finish().map(|()| stack));
+        let (stack, reason) = match prepared.map_err(refuse_if_system_error) {
+            Ok(stack) => (Some(stack), None),
+            Err(Error::Unsupported(reason)) => (None, Some(reason)),
             // Other errors, such as the death of the process, are the caller's to handle.
             Err(error) => return Err(error),
         };
-        Ok(())
+        process.unprepared_reason = reason;
+        Ok(stack)
     }
 
     /// Notes that a thread of process `pid` has exited.
@@ -195,8 +203,8 @@ impl Processes {
     }
 
     /// Returns the process of the job that `link` names, if the link is `/proc/PID/exe`, or
-    /// `/proc/self/exe` as thread `reader` sees it. Returns `None` for an unprepared process, which
-    /// has no injected code, because the tracer has not recorded the path of its executable.
+    /// `/proc/self/exe` as thread `reader` sees it. Returns `None` for an unprepared process,
+    /// because the tracer has not recorded the path of its executable.
     fn owner_of_exe_link(&self, reader: Tracee, link: &Path) -> Option<&Process> {
         let below_proc = link.to_str()?.strip_prefix("/proc/")?;
         let pid = match below_proc.strip_suffix("/exe")? {
@@ -205,7 +213,7 @@ impl Processes {
         };
         self.by_id
             .get(&pid)
-            .filter(|process| process.has_injected_code())
+            .filter(|process| process.is_prepared())
     }
 
     /// Marks the processes to which `sender` is about to send SIGKILL with `call`. Their deaths
@@ -220,6 +228,15 @@ impl Processes {
                 Recipients::All => true,
             };
         }
+    }
+}
+
+/// Turns the failure of a system call, during the preparation of a process, into a reason for
+/// refusing checkpoints.
+pub(super) fn refuse_if_system_error(error: Error) -> Error {
+    match error {
+        Error::System { .. } => Error::Unsupported(format!("cannot be examined ({error})")),
+        _ => error,
     }
 }
 
@@ -275,13 +292,13 @@ mod tests {
         original.observed.has_semaphores = true;
         let mut processes = Processes {
             by_id: [(creator, original)].into(),
-            last_space: 0,
+            ..Processes::default()
         };
         // The child's own event comes first, and `/proc` does not name its creator.
         processes.get(child).observed.memory.has_flags = true;
         processes.on_forked(creator, child);
         let child = processes.get(child);
-        assert!(child.has_injected_code());
+        assert!(child.is_prepared());
         assert_eq!(child.executable.path, "creator");
         assert!(child.observed.has_semaphores && child.observed.memory.has_flags);
     }
@@ -292,7 +309,7 @@ mod tests {
         let ids = [1, 2].map(|it| (1 << 30) + it);
         let mut processes = Processes {
             by_id: ids.map(|it| (it, Process::default())).into(),
-            last_space: 0,
+            ..Processes::default()
         };
         let call = Syscall::new(libc::SYS_kill, [ids[1] as u64, 9, 0, 0, 0, 0]);
         processes.before_kill(Tracee::main(ids[0]), &call);

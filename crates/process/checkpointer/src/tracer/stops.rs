@@ -10,7 +10,7 @@
 
 use super::missing_pages::NeedsAllPages;
 use super::tasks::NO_SIGNAL;
-use super::{Allocations, Exit, Host, Process, ProcessTree, Tracee, translation};
+use super::{Allocations, Exit, HAS_KCMP, HAS_PIDFD_GETFD, Host, InitialStack, Process, ProcessTree, Tracee, translation};
 use crate::container::nested_ids;
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Stop, Syscall};
@@ -220,19 +220,42 @@ impl ProcessTree {
         if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
-        match self.tasks.get(pid).obstacle.clone() {
-            // Prepare the process: inject the tracer's code, and record the new memory layout.
-            None => {
-                self.processes.on_executed(pid, &mut self.events)?;
-                self.apply_cpu_level_after_exec(pid)?;
-                self.containers.warn_if_setuid(host, pid);
+        let stack = match self.tasks.get(pid).obstacle.clone() {
+            None => self.prepare_new_program(host, pid)?,
+            // The preparation may inject system calls. An obstacle to checkpoints may be the
+            // program's own seccomp filter, which could kill it for them.
+            Some(obstacle) => {
+                self.processes.get(pid).unprepared_reason = Some(obstacle);
+                None
             }
-            // The preparation injects system calls. An obstacle to checkpoints may be the program's
-            // own seccomp filter, which could kill it for them, so the process stays unprepared.
-            Some(obstacle) => self.processes.get(pid).unprepared_reason = Some(obstacle),
-        }
-        self.tasks.get(pid).recognize_command();
+        };
+        self.tasks.get(pid).recognize_command(stack.as_ref());
         self.tasks.resume(pid, NO_SIGNAL)
+    }
+
+    /// Prepares process `pid`, which has just executed a program, for checkpoints. Returns the
+    /// program's stack if that has succeeded.
+    fn prepare_new_program(&mut self, host: &mut dyn Host, pid: Pid) -> Result<Option<InitialStack>> {
+        let needs_stub = self.uses_stub_for_ordinary_calls();
+        let stack = self.processes.on_executed(pid, || {
+            if needs_stub {
+                self.events.ensure_stub(Tracee::main(pid))?;
+            }
+            Ok(())
+        })?;
+        self.apply_cpu_level_after_exec(pid)?;
+        self.containers.warn_if_setuid(host, pid);
+        Ok(stack)
+    }
+
+    /// Returns whether the tracer needs the stub or its memory to handle the system calls of any
+    /// program. Each process must then have it from the start.
+    fn uses_stub_for_ordinary_calls(&self) -> bool {
+        let is_old_kernel = !*HAS_KCMP || !*HAS_PIDFD_GETFD;
+        let hides_restore = translation::translates_ids()
+            || translation::shifts_clocks()
+            || self.identity.has_moved();
+        is_old_kernel || hides_restore || self.may_distribute
     }
 
     /// Registers the thread or process that `parent` has just created, and resumes `parent`.
@@ -253,8 +276,9 @@ impl ProcessTree {
             }
         }
         // A new thread cannot be the first of a namespace.
-        if is_process || !self.containers.pid_namespaces.is_empty() {
-            self.containers.pid_namespaces.on_spawned(child);
+        let pid_namespaces = &mut self.containers.pid_namespaces;
+        if !pid_namespaces.is_empty() || (is_process && pid_namespaces.may_be_created_by(parent)) {
+            pid_namespaces.on_spawned(child);
         }
         self.keep_new_ids_unique(child)?;
         self.tasks.resume(parent.tid, NO_SIGNAL)

@@ -31,7 +31,7 @@ use super::script_copy::Script;
 use super::short_transfer::Transfer;
 use super::translation::Translated;
 use super::vdso_exit::Backoff;
-use super::{Tracee, mpi_launch};
+use super::{InitialStack, Tracee, mpi_launch};
 use crate::arch::Registers;
 use crate::container::{is_contained, runtimes};
 use crate::error::{Context as _, Result, unsupported};
@@ -97,9 +97,12 @@ impl Task {
     }
 
     /// Recognizes interpreters and launches outside the job, after this thread has executed a
-    /// program.
-    pub(super) fn recognize_command(&mut self) {
-        let line = procfs::read_text(self.id.pid, "cmdline").unwrap_or_default();
+    /// program. The program's `stack`, if available, is a faster source of its arguments.
+    pub(super) fn recognize_command(&mut self, stack: Option<&InitialStack>) {
+        let line = match stack.and_then(InitialStack::command_line) {
+            Some(line) => String::from_utf8_lossy(line).into_owned(),
+            None => procfs::read_text(self.id.pid, "cmdline").unwrap_or_default(),
+        };
         let (path, arguments) = line.split_once('\0').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
         let words = Vec::from_iter(arguments.split_terminator('\0'));

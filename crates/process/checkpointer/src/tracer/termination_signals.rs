@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::inject::has_stub;
 use super::translation::restored;
-use super::{HAS_PIDFD_GETFD, OVERFLOW, Process, Tasks, Tracee};
+use super::{HAS_PIDFD_GETFD, OVERFLOW, Tasks, Tracee};
 use crate::arch::RED_ZONE_BYTES;
 use crate::error::{Context as _, Result};
 use crate::procfs;
@@ -205,16 +206,16 @@ fn pending_external_signals(tracee: Tracee) -> Result<impl Iterator<Item = Signa
 /// Gives a `call` of `rt_sigtimedwait` a `siginfo_t` buffer if the program has passed none.
 /// `after_sigtimedwait` needs the sender from it, to hide termination signals that come from
 /// outside the job, and restores the argument.
-pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, process: &Process) -> Result<()> {
+pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall) -> Result<()> {
     let has_own_buffer = call.arguments[INFO_ARGUMENT] != 0;
     if has_own_buffer {
         return Ok(());
     }
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    let buffer = if process.has_injected_code() {
+    let buffer = if has_stub(tracee) {
         info_slot_address(tracee.tid)
     } else {
-        // The stack is a last resort, because it may be distributed memory on another host.
+        // With the stub, the stack may be distributed memory on another host.
         registers.stack_pointer() - RED_ZONE_BYTES - INFO_BYTES
     };
     registers.set_argument(INFO_ARGUMENT, buffer);

@@ -28,5 +28,5 @@ pub(crate) use context::Context;
 pub use cpu::CpuFeatures;
 pub use cpu_level::CpuLevel;
 pub(crate) use legacy_syscalls::{obstacle, to_portable};
-pub(crate) use registers::{AUDIT_ARCH, RED_ZONE_BYTES, Registers, SYSCALL_BYTES};
+pub(crate) use registers::{AUDIT_ARCH, RED_ZONE_BYTES, Registers, SYSCALL_BYTES, SYSCALL_CODE};
 pub(crate) use xsave::{HOST_LAYOUT, RegisterLayout, make_portable, return_from_handler};

@@ -7,6 +7,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::sys::ptrace::{ERESTART_RESTARTBLOCK, ERESTARTSYS};
 
+/// The `syscall` instruction.
+pub(crate) const SYSCALL_CODE: [u8; SYSCALL_BYTES as usize] = [0x0f, 0x05];
 /// Length of the `syscall` instruction.
 pub(crate) const SYSCALL_BYTES: u64 = 2;
 /// Number of bytes below the stack pointer that a function may use.

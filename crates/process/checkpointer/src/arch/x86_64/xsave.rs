@@ -10,23 +10,22 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::{LazyLock, Mutex};
 
 use serde::{Deserialize, Serialize};
-use zerocopy::IntoBytes as _;
 
 use super::Context;
 use crate::error::{Context as _, Result};
-use crate::memory::shift;
-use crate::procfs::Vma;
+use crate::procfs::{self, Vma};
 use crate::sys::{self, Pid, ptrace};
-use crate::tracer::{Events, Tracee};
+use crate::tracer::{Events, InitialStack, Tracee};
 
 /// Size of the x87 and SSE registers and the header, with which every area starts.
 const BASE_BYTES: usize = 576;
 /// An upper bound of the size of the area.
 const AREA_BYTES_MAX: usize = 16 << 10;
+const PREPARE: &str = "prepare the program for other CPUs";
 /// The register set of `ptrace(2)` that is the area.
 const NT_X86_XSTATE: i32 = 0x202;
 /// The components of MPX, which Linux does not support and which newer CPUs lack.
@@ -89,70 +88,94 @@ fn with_register_set<T>(mut transfer: impl FnMut(i32) -> io::Result<T>) -> io::R
 }
 
 /// Patches a process that has just called `execve`, so that it can later be restored on a CPU with
-/// a larger XSAVE area (the saved vector registers). `maps` are its mappings.
+/// a larger XSAVE area (the saved vector registers). It is stopped at the address `entry`.
 ///
 /// The dynamic loader's code for saving those registers is restricted to this CPU's, so that it
 /// cannot overflow its buffer, and the advertised minimum size of a signal stack is raised.
-pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
-    const ACTION: &str = "prepare the program for other CPUs";
-    let registers = ptrace::registers(tracee.tid).context(ACTION)?;
-    for vma in maps {
-        if vma.range.contains(&registers.instruction_pointer()) {
-            // The process is at its entry point, so this mapping is the dynamic loader, or a static
-            // executable that contains the loader's code.
-            restrict_trampolines(tracee, vma).context(ACTION)?;
-        } else if vma.range.contains(&registers.stack_pointer()) {
-            reserve_signal_stack(tracee, registers.stack_pointer()..vma.range.end)
-                .context(ACTION)?;
-        }
-    }
-    Ok(())
+pub(crate) fn make_portable(tracee: Tracee, entry: u64, stack: &InitialStack) -> Result<()> {
+    restrict_trampolines(tracee, entry)?;
+    reserve_signal_stack(tracee, stack).context(PREPARE)
 }
 
-/// Patches glibc's trampolines for lazy binding and TLS in the mapping `code`, so that they save
-/// only the register components that this CPU has.
+/// Patches glibc's trampolines for lazy binding and TLS, so that they save only the register
+/// components that this CPU has. They are in the mapping of the `entry` point, which is the dynamic
+/// loader or a static executable.
 ///
 /// They size their XSAVE buffer once, at startup, but save every component of the CPU that they run
 /// on. After a restore on a CPU with more registers, they would overflow that buffer.
-fn restrict_trampolines(tracee: Tracee, code: &Vma) -> io::Result<()> {
-    let range = locate_trampolines(tracee, code)?;
-    let bytes = read_code(tracee, range.clone())?;
+fn restrict_trampolines(tracee: Tracee, entry: u64) -> Result<()> {
+    // Most programs of a job have the same dynamic loader, and searching it would take longer than
+    // the rest of their preparation.
+    static LATEST: Mutex<Option<Trampolines>> = Mutex::new(None);
+    let mut latest = sys::lock(&LATEST);
+    let trampolines = match latest.take() {
+        Some(known) if known.are_in(tracee, entry) => known,
+        known => Trampolines::find(tracee, entry, known)?,
+    };
+    let trampolines = latest.insert(trampolines);
 
     // Each `xsave` takes a mask of the components to save. Clear the bits of those that this CPU
     // lacks, and of MPX, which Linux does not support and newer CPUs lack.
     let kept = (HOST_LAYOUT.bitmap() & !MPX) as u32;
-    let memory = tracee.open_memory()?;
-    for (offset, mask) in find_masks(&bytes) {
-        memory.write_all_at(&(mask & kept).to_ne_bytes(), range.start + offset as u64)?;
+    for (offset, mask) in find_masks(&trampolines.code) {
+        let mut word = [0; 8];
+        word.copy_from_slice(&trampolines.code[offset..][..8]);
+        word[..4].copy_from_slice(&(mask & kept).to_ne_bytes());
+        let address = trampolines.range(entry).start + offset as u64;
+        ptrace::write_word(tracee.tid, address, u64::from_ne_bytes(word)).context(PREPARE)?;
     }
     Ok(())
 }
 
-/// Returns the smallest part of the mapping `code` that contains all of glibc's trampolines.
-///
-/// Most programs of a job have the same dynamic loader, and searching it takes longer than the rest
-/// of their preparation. The latest result is therefore reused for the same version of a file.
-fn locate_trampolines(tracee: Tracee, code: &Vma) -> io::Result<Range<u64>> {
-    /// An upper bound of the distance from a mask to the end of its XSAVE instruction.
-    const SEQUENCE_BYTES_MAX: u64 = 128;
-    static LATEST: Mutex<Option<(CodeVersion, Range<u64>)>> = Mutex::new(None);
+/// The smallest part of a file's code that contains all of glibc's trampolines.
+#[derive(Debug, Default)]
+struct Trampolines {
+    version: Option<CodeVersion>,
+    /// The distance in bytes from the entry point, modulo 2⁶⁴.
+    distance: u64,
+    /// The unpatched code. It is empty if the file has no trampolines.
+    code: Vec<u8>,
+}
 
-    let mut latest = sys::lock(&LATEST);
-    let version = CodeVersion::of(code);
-    if let Some((known, offsets)) = &*latest
-        && Some(known) == version.as_ref()
-    {
-        return Ok(shift(offsets.clone(), code.range.start));
+impl Trampolines {
+    /// Searches the mapping of the `entry` point, unless it is the file of the `known` result.
+    fn find(tracee: Tracee, entry: u64, known: Option<Self>) -> Result<Self> {
+        /// An upper bound of the distance from a mask to the end of its XSAVE instruction.
+        const SEQUENCE_BYTES_MAX: usize = 128;
+        let maps = procfs::maps(tracee.pid)?;
+        let Some(mapping) = maps.iter().find(|it| it.range.contains(&entry)) else {
+            return Ok(Self::default());
+        };
+        let version = CodeVersion::of(mapping);
+        if let Some(known) = known.filter(|it| version.is_some() && it.version == version) {
+            return Ok(known);
+        }
+
+        let bytes = read_code(tracee, mapping.range.clone()).context(PREPARE)?;
+        let masks = Vec::from_iter(find_masks(&bytes).map(|(offset, _)| offset));
+        let offsets = match (masks.first(), masks.last()) {
+            // The first mask follows the opcode of its instruction.
+            (Some(first), Some(last)) => first - 1..(last + SEQUENCE_BYTES_MAX).min(bytes.len()),
+            _ => 0..0,
+        };
+        Ok(Self {
+            version,
+            distance: (mapping.range.start + offsets.start as u64).wrapping_sub(entry),
+            code: bytes[offsets].to_vec(),
+        })
     }
-    let bytes = read_code(tracee, code.range.clone())?;
-    let masks = Vec::from_iter(find_masks(&bytes).map(|(offset, _)| offset as u64));
-    let offsets = match (masks.first(), masks.last()) {
-        // The first mask follows the opcode of its instruction.
-        (Some(first), Some(last)) => first - 1..(last + SEQUENCE_BYTES_MAX).min(bytes.len() as u64),
-        _ => 0..0,
-    };
-    *latest = version.map(|version| (version, offsets.clone()));
-    Ok(shift(offsets, code.range.start))
+
+    /// Returns the addresses of the code in a process with the given `entry` point.
+    fn range(&self, entry: u64) -> Range<u64> {
+        let start = entry.wrapping_add(self.distance);
+        start..start.saturating_add(self.code.len() as u64)
+    }
+
+    /// Returns whether `tracee` has the same trampolines, at the same distance from its `entry`
+    /// point. This is much cheaper than identifying the file through `/proc`.
+    fn are_in(&self, tracee: Tracee, entry: u64) -> bool {
+        !self.code.is_empty() && read_code(tracee, self.range(entry)).is_ok_and(|it| it == self.code)
+    }
 }
 
 /// Identifies the contents of a mapping of a file.
@@ -224,34 +247,14 @@ fn starts_with_xsave_or_xrstor(code: &[u8]) -> bool {
 /// Raises `AT_MINSIGSTKSZ` in the auxiliary vector on the initial `stack` of a new program. The
 /// program sizes its alternate signal stacks by that value, and they must still be large enough
 /// after a restore on a CPU with larger signal frames.
-fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
+fn reserve_signal_stack(tracee: Tracee, stack: &InitialStack) -> io::Result<()> {
     const AT_MINSIGSTKSZ: u64 = 51;
-    let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
-    tracee.read_bytes(stack.start, words.as_mut_bytes())?;
-
-    let mut key_index = auxiliary_vector_index(&words);
-    while let Some(&[key, value]) = words.get(key_index..key_index + 2)
-        && key != libc::AT_NULL
+    if let Some(bytes) = stack.auxiliary_value(AT_MINSIGSTKSZ)
+        && let Some(address) = stack.auxiliary_address(AT_MINSIGSTKSZ)
     {
-        if key == AT_MINSIGSTKSZ {
-            let value_address = stack.start + 8 * (key_index as u64 + 1);
-            tracee.write(value_address, &value.max(SIGNAL_FRAME_BYTES))?;
-        }
-        key_index += 2;
+        ptrace::write_word(tracee.tid, address, bytes.max(SIGNAL_FRAME_BYTES))?;
     }
     Ok(())
-}
-
-/// Returns where the auxiliary vector starts in the `words` of a new program's stack. It follows
-/// the number of arguments, the arguments, a null, the environment, and another null.
-fn auxiliary_vector_index(words: &[u64]) -> usize {
-    let argument_count = words[0] as usize;
-    let environment_index = 1 + argument_count + 1;
-    let variables = words
-        .iter()
-        .skip(environment_index)
-        .take_while(|it| **it != 0);
-    environment_index + variables.count() + 1
 }
 
 /// Handles an `rt_sigreturn` at whose entry `tracee` has stopped. The signal handler may have

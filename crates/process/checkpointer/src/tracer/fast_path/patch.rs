@@ -107,7 +107,7 @@ impl Patch {
     fn plan(tracee: Tracee, call: &Syscall) -> Option<Self> {
         // `call.instruction` is the address after the `syscall` instruction.
         let site = call.instruction - SYSCALL_BYTES;
-        let state = handler_state(tracee);
+        let state = handler_state(tracee).unwrap_or(DETACHED);
         // The bytes around the site. They have a `replaceable` instruction only if they are a known
         // system call wrapper of a C library, and are not patched yet.
         let code = Surroundings::read(tracee, site);
@@ -126,9 +126,9 @@ impl Patch {
     }
 }
 
-/// Reads [`handler::STATE`]. A process that lacks the injected code counts as [`DISABLED`].
-fn handler_state(tracee: Tracee) -> u8 {
-    tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED)
+/// Reads [`handler::STATE`]. Returns `None` for a process that lacks the injected code.
+fn handler_state(tracee: Tracee) -> Option<u8> {
+    tracee.read(HANDLER + handler::STATE).ok()
 }
 
 /// Turns the handler off in a process whose own seccomp filter could forbid the handler's calls.
@@ -149,7 +149,7 @@ pub(in crate::tracer) fn set_cached_pid(tracee: Tracee, pid: i32) {
 
 /// Returns whether the process has no stub, or may have a seccomp filter of its own.
 pub(in crate::tracer) fn is_disabled(tracee: Tracee) -> bool {
-    handler_state(tracee) == DISABLED
+    handler_state(tracee).is_none_or(|state| state == DISABLED)
 }
 
 /// Returns the address of an unmapped page for trampolines, within the reach of a jump from `site`.
@@ -202,13 +202,15 @@ impl ProcessTree {
         let process = self.processes.get(tracee.pid);
         let site = call.instruction - SYSCALL_BYTES;
         let stops = self.hot_sites.count_stop(process, call.number, site);
-        if stops < STOPS_MIN || !process.has_injected_code() {
+        if stops < STOPS_MIN || !process.is_prepared() {
             return Ok(false);
         }
 
         // The handler needs the process id to lock shared memory, and the cache saves it a system
         // call. Skip this while a `vfork` child may share the cache, and would read the wrong id.
-        if handler::needs_shared_memory(call.number) && !has_vfork_child {
+        let may_cache_pid = handler::needs_shared_memory(call.number) && !has_vfork_child;
+        if may_cache_pid {
+            self.processes.has_cached_pids = true;
             set_cached_pid(tracee, tracee.pid);
         }
 
@@ -224,6 +226,10 @@ impl ProcessTree {
             return Ok(false);
         }
         self.patch_and_repeat(tracee, call, patch)?;
+        if may_cache_pid {
+            // The process may have got the handler only now.
+            set_cached_pid(tracee, tracee.pid);
+        }
         Ok(true)
     }
 
@@ -324,6 +330,7 @@ impl ProcessTree {
         if patch.must_attach {
             map_shared_memory(self.ensure_fast_path()?, &mut batch);
         }
+        self.events.ensure_stub(tracee)?;
         self.events.run(tracee, &mut batch)?;
 
         // Then write to the read-only code, which is possible through `/proc/PID/mem`.
