@@ -102,8 +102,7 @@ pub use borrows::{BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, HeapSlices};
 pub use view::{
-    Access, Cell, FaultHandler, Mechanism, Number, PageRange, RetainedPages, View, ViewHandle,
-    with_fault_stack,
+    Access, Cell, FaultHandler, Mechanism, Number, PageRange, View, ViewHandle, with_fault_stack,
 };
 
 /// Returns the byte offset of `page` in a heap or view.

@@ -127,8 +127,8 @@ impl ConnectedClient {
         while let Some(command) = self.machine.poll() {
             match command {
                 CheckpointCommand::Send(request) => self.send(&self.connector.request(request)),
-                CheckpointCommand::Connect(link, address) => {
-                    self.stores.connect(link, address, &self.connector);
+                CheckpointCommand::Connect(link, address, lane) => {
+                    self.stores.connect(link, address, lane, &self.connector);
                 }
                 CheckpointCommand::SendToStore(link, request) => self.stores.send(link, request),
                 CheckpointCommand::Close(link) => self.stores.close(link),

@@ -7,6 +7,7 @@
 mod client;
 mod connector;
 mod cost;
+mod local_reads;
 mod mailbox;
 mod policy;
 mod scheduler;

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 
-use plurix_net::{ConnectError, Connection, NetError};
-use plurix_protocol::team::{CheckpointClient, LinkId};
+use plurix_net::{Connection, NetError};
+use plurix_protocol::team::{CheckpointClient, Lane, LinkId};
 use plurix_wire::message::shards::{StoreAddress, StoreRequest};
 
+use crate::local_reads::LocalLink;
 use crate::{CheckpointConnector, Mailbox};
 
 /// The connections that a [`CheckpointClient`] has opened.
@@ -19,11 +20,10 @@ pub(super) struct StoreLinks {
 
 enum Link {
     /// Has the requests to send once the connection is established.
-    Connecting(
-        Receiver<Result<Connection, ConnectError>>,
-        Vec<StoreRequest>,
-    ),
+    Connecting(Receiver<Link>, Vec<StoreRequest>),
     Open(Box<Connection>),
+    /// A bulk lane to a store on this host.
+    Local(LocalLink),
     /// The client has not been notified of this error yet.
     Failed(String),
 }
@@ -43,7 +43,7 @@ impl StoreLinks {
     pub(super) fn connections(&self) -> impl Iterator<Item = &Connection> {
         self.links.values().filter_map(|link| match link {
             Link::Open(connection) => Some(&**connection),
-            Link::Connecting(..) | Link::Failed(_) => None,
+            Link::Connecting(..) | Link::Local(_) | Link::Failed(_) => None,
         })
     }
 
@@ -54,17 +54,35 @@ impl StoreLinks {
                 (queued.iter()).any(|request| matches!(request, StoreRequest::Begin(_)))
             }
             Link::Open(connection) => connection.is_sending(),
+            Link::Local(_) => false,
             Link::Failed(_) => true,
         })
     }
 
-    pub(super) fn connect(&mut self, id: LinkId, to: StoreAddress, via: &CheckpointConnector) {
+    pub(super) fn connect(
+        &mut self,
+        id: LinkId,
+        to: StoreAddress,
+        lane: Lane,
+        via: &CheckpointConnector,
+    ) {
         let (sender, receiver) = channel();
         let (route, mailbox) = (via.route.clone(), self.mailbox.clone());
         let spawned = via.client().spawn(move |client| {
-            // The receiver is dropped if the client has given up on this store.
-            let _ = sender.send(route.connect_to_store(&to, client));
-            mailbox.wake();
+            let complete = |link| {
+                // The receiver is dropped if the client has given up on this store.
+                let _ = sender.send(link);
+                mailbox.wake();
+            };
+            match route.connect_to_store(&to, client) {
+                Ok(connection) if connection.is_local() && lane != Lane::Main => {
+                    let (link, reader) = LocalLink::new();
+                    complete(Link::Local(link));
+                    reader.run(connection, &mailbox);
+                }
+                Ok(connection) => complete(Link::Open(Box::new(connection))),
+                Err(error) => complete(Link::Failed(error.to_string())),
+            }
         });
         let link = match spawned {
             Ok(()) => Link::Connecting(receiver, Vec::new()),
@@ -113,6 +131,7 @@ impl Link {
                     *self = Self::Failed(error.to_string());
                 }
             }
+            Self::Local(link) => link.send(request),
             Self::Failed(_) => {}
         }
     }
@@ -120,14 +139,21 @@ impl Link {
     fn exchange(&mut self, id: LinkId, client: &mut CheckpointClient) -> Result<bool, NetError> {
         if let Self::Connecting(receiver, queued) = self {
             let connected = match receiver.try_recv() {
-                Ok(Ok(connection)) => Self::Open(Box::new(connection)),
-                Ok(Err(error)) => Self::Failed(error.to_string()),
+                Ok(link) => link,
                 Err(TryRecvError::Empty) => return Ok(false),
                 Err(TryRecvError::Disconnected) => return Err(NetError::Closed),
             };
             let queued = std::mem::take(queued);
             *self = connected;
             queued.into_iter().for_each(|request| self.send(request));
+        }
+        if let Self::Local(link) = self {
+            let response = link.next()?;
+            let has_received = response.is_some();
+            if let Some(response) = response {
+                client.handle_store(id, response);
+            }
+            return Ok(has_received);
         }
         let Self::Open(connection) = self else {
             return Ok(false);

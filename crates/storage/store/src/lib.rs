@@ -31,11 +31,13 @@ mod inspect;
 mod manifest;
 mod options;
 mod preamble;
+mod read_buffers;
 mod real;
 mod record_order;
 mod repair;
 mod replay;
 mod segment;
+mod shard_reads;
 mod shards;
 pub mod simulated;
 mod store;
@@ -57,6 +59,7 @@ pub use real::{
     prepare_incoming_dir, remove_heap, shard_directory,
 };
 pub use replay::{Damage, Recovered};
+pub use shard_reads::LocalShards;
 pub use shards::{SHARDS_DIRECTORY, ShardStore, ShardWriter};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
 pub use transfer::{CheckpointDescriptor, Part, ShardFile};

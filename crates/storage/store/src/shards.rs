@@ -11,6 +11,7 @@
 //!    corrupt until it is replaced or deleted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -21,11 +22,13 @@ use plurix_wire::wal_record::Stamp;
 use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber};
 
 use crate::checkpoint_file::format::{Codec, Entry, Header};
-use crate::checkpoint_file::reader::{CheckpointFile, read_pages};
+use crate::checkpoint_file::reader::CheckpointFile;
 use crate::checkpoint_file::writer::{CheckpointFileWriter, retain_latest};
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files, ReadFiles};
 use crate::error::StoreError;
+use crate::read_buffers::Buffer;
+use crate::shard_reads::{read_entries, select_entries, split_by_range};
 
 /// Subdirectory of the data directory that holds the shard files.
 pub const SHARDS_DIRECTORY: &str = "shards";
@@ -175,34 +178,20 @@ impl ShardStore {
     /// Reads `ranges` with up to [`SERVED_PAGES_MAX`] pages in total, all of which must be in the
     /// shard. Returns one result for each range.
     pub fn read(&self, shard: ShardRef, ranges: &[PageRange]) -> Result<Vec<Pages>, StoreError> {
-        let index = self.index(shard)?;
-        let mut entries = Vec::new();
-        for &range in ranges {
-            let room = SERVED_PAGES_MAX as usize - entries.len();
-            let found = entries_of(&index, range).filter(|found| found.len() <= room);
-            entries.extend_from_slice(found.ok_or_else(|| {
-                let reason = "the request is too long or not in the shard";
-                StoreError::Refused(format!(
-                    "cannot read {range} from shard {}: {reason}",
-                    shard.id
-                ))
-            })?);
-        }
-        let read = read_pages(&*self.directory, file_name(shard.id), &entries);
-        let mut contents = self.check(shard.id, read)?;
+        let entries = select_entries(shard.id, &self.index(shard)?, ranges)?;
+        let contents = self.check(shard.id, self.read_entries(shard.id, &entries))?;
+        Ok(split_by_range(contents, &entries, ranges))
+    }
 
-        let mut entries = entries.as_slice();
-        let mut results = Vec::new();
-        for &range in ranges {
-            let own_entries;
-            (own_entries, entries) = entries.split_at(range.count as usize);
-            let mut bytes = contents.split_to(own_entries.len() * PAGE_BYTES);
-            if own_entries.iter().all(|it| it.blob.codec == Codec::Zero) {
-                bytes = Bytes::new();
-            }
-            results.push(Pages { range, bytes });
-        }
-        Ok(results)
+    fn read_entries(&self, id: ShardId, entries: &[Entry]) -> Result<Bytes, StoreError> {
+        let buffer = Buffer::unpooled(entries.len());
+        read_entries(&*self.directory, id, entries, buffer)
+    }
+
+    /// Returns the path of the data directory, for [`LocalShards`](crate::LocalShards).
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        self.directory.path("")
     }
 
     /// Returns the pages of a shard as ascending disjoint ranges.
@@ -224,7 +213,7 @@ impl ShardStore {
             file.visit_index(|entries| {
                 for batch in entries.chunks(SERVED_PAGES_MAX as usize) {
                     if !is_stopped {
-                        read_pages(&*self.directory, file_name(shard.id), batch)?;
+                        self.read_entries(shard.id, batch)?;
                         is_stopped = !proceed();
                     }
                 }
@@ -432,14 +421,6 @@ impl Drop for ShardWriter {
             }
         }
     }
-}
-
-/// Returns the entries of `range` in the sorted `index`, or `None` if a page is missing.
-fn entries_of(index: &[Entry], range: PageRange) -> Option<&[Entry]> {
-    let first = index.partition_point(|entry| entry.page < range.first);
-    let entries = index[first..].get(..range.count as usize)?;
-    let is_complete = u64::from(entries.last()?.page.0) + 1 == range.end();
-    is_complete.then_some(entries)
 }
 
 /// Mixes a page's number and CRC with the output function of SplitMix64. A shard's checksum is the

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use plurix_store::simulated::Machine;
-use plurix_store::{SHARDS_DIRECTORY, ShardStore, StoreError, shard_directory};
+use plurix_store::{LocalShards, SHARDS_DIRECTORY, ShardStore, StoreError, shard_directory};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::shards::{ShardId, ShardRef};
 use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber, Rank, TeamId};
@@ -243,4 +243,28 @@ fn store_with_a_write_error_is_unwritable_until_a_write_succeeds() {
     fs::remove_file(&obstacle).unwrap();
     write(&store, 2, 0..3).unwrap();
     assert!(!store.report().is_unwritable);
+}
+
+#[test]
+fn another_process_reads_only_verified_pages_from_the_files() {
+    let dir = tempdir().unwrap();
+    let shard = write(&open(dir.path(), Compression::Lz4), 1, 0..600).unwrap();
+    let local = LocalShards::new(dir.path());
+    // Each read reuses the buffer of the previous one, whose zero pages are elsewhere.
+    for first in [0, 1, 2, 300] {
+        let pages = local.read(shard, &[range(first, 256)]).unwrap();
+        assert_eq!(pages[0].range, range(first, 256));
+        for (page, bytes) in pages[0].iter() {
+            assert!(*bytes.unwrap() == contents(page.0), "{page} differs");
+        }
+    }
+    let checksum = shard.checksum + 1;
+    let other = ShardRef { checksum, ..shard };
+    assert_fails(local.read(other, &[range(0, 1)]), "another checksum");
+
+    let path = &files(dir.path())[0];
+    let mut bytes = fs::read(path).unwrap();
+    bytes[3 * PAGE_BYTES] ^= 1;
+    fs::write(path, bytes).unwrap();
+    assert_fails(local.read(shard, &[range(0, 256)]), "checksum mismatch");
 }

@@ -198,6 +198,16 @@ pub fn large_buffer(capacity: usize) -> Vec<u8> {
     buffer
 }
 
+/// Like [`large_buffer`], but the vector has `length` zeros. They use no memory until they are
+/// touched, unless the allocator reuses it.
+#[must_use]
+pub fn large_zeroed_buffer(length: usize) -> Vec<u8> {
+    let buffer = vec![0; length];
+    #[cfg(all(target_os = "linux", not(miri)))]
+    linux::prefer_huge_pages(&buffer);
+    buffer
+}
+
 /// Returns the largest size that can be passed to [`Mapping::heap`] without killing the process.
 pub fn heap_bytes_max(backend: Backend) -> u64 {
     match backend {

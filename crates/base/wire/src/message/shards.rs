@@ -129,6 +129,9 @@ pub enum StoreRequest {
     /// Asks the store to have its shards copied elsewhere and to accept no new ones, until it is
     /// restarted. The response is [`StoreResponse::Done`].
     Drain,
+    /// Asks for the store's data directory, from which a process on the same host can read shards
+    /// itself. The response is [`StoreResponse::Directory`].
+    Directory,
 }
 
 /// A shard store's response to a [`StoreRequest`].
@@ -146,6 +149,8 @@ pub enum StoreResponse {
     Ranges(Vec<PageRange>),
     /// The request, or the upload that it belongs to, failed with this error message.
     Failed(String),
+    /// The absolute path of the store's data directory.
+    Directory(String),
 }
 
 impl Message for StoreRequest {

@@ -43,6 +43,10 @@ impl AccessControl for Allocation {
         Ok(())
     }
 
+    fn protect_all(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     fn discard(&self, _range: Range<usize>) -> bool {
         false
     }

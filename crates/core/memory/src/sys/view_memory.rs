@@ -45,8 +45,11 @@ pub(crate) trait AccessControl: Send + Sync {
         Ok(())
     }
 
-    /// Makes all pages permanently readable and writable.
+    /// Makes all pages readable and writable, and ends the enforcement of access levels.
     fn unprotect_all(&self) -> io::Result<()>;
+
+    /// Makes all pages inaccessible, also after [`unprotect_all`](Self::unprotect_all).
+    fn protect_all(&self) -> io::Result<()>;
 
     /// Tries to release the physical memory of inaccessible pages, which zeroes them. Returns
     /// whether it succeeded.
@@ -67,6 +70,14 @@ unsafe impl Send for ViewMemory {}
 // SAFETY: a shared reference only exposes atomics and raw pointers, whose users are responsible for
 // synchronization.
 unsafe impl Sync for ViewMemory {}
+
+impl Drop for ViewMemory {
+    fn drop(&mut self) {
+        // Release the pages before unmapping. Unmapping populated memory is slow and blocks every
+        // `mmap` in the process. If this fails, the memory is released with the mapping.
+        let _ = self.access_control.discard(0..self.bytes);
+    }
+}
 
 impl ViewMemory {
     /// Creates zeroed memory that is inaccessible to the application. `bytes` must be a whole

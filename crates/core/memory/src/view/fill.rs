@@ -25,9 +25,33 @@ impl FilledPages {
         word.load(Ordering::Relaxed) & bit != 0
     }
 
-    fn insert(&mut self, page: PageNumber) {
+    pub(super) fn insert(&mut self, page: PageNumber) {
         let (word, bit) = self.find(page);
         word.fetch_or(bit, Ordering::Relaxed);
+    }
+
+    pub(super) fn remove(&mut self, range: PageRange) {
+        let (mut page, end) = (u64::from(range.first.0), range.end());
+        while page < end {
+            let count = (64 - page % 64).min(end - page);
+            let bits = (u64::MAX >> (64 - count)) << (page % 64);
+            let word = &self.0[page as usize / 64];
+            // A store would allocate the memory of an untouched part of the bitmap.
+            if word.load(Ordering::Relaxed) & bits != 0 {
+                word.fetch_and(!bits, Ordering::Relaxed);
+            }
+            page += count;
+        }
+    }
+
+    /// Returns the filled pages in ascending order.
+    pub(super) fn ranges(&self) -> Vec<PageRange> {
+        let words = self.0.iter().map(|word| word.load(Ordering::Relaxed));
+        let used = words.enumerate().filter(|(_, word)| *word != 0);
+        PageRange::coalesce(used.flat_map(|(index, word)| {
+            let bits = (0..64).filter(move |bit| word & (1 << bit) != 0);
+            bits.map(move |bit| PageNumber(index as u32 * 64 + bit))
+        }))
     }
 
     fn find(&self, page: PageNumber) -> (&AtomicU64, u64) {
@@ -57,13 +81,14 @@ impl View {
         range
             .pages()
             .for_each(|page| self.assert_can_be_filled(page));
+        self.before_fill(range);
         let first_filled = range.pages().position(|page| self.filled.contains(page));
         let unfilled = first_filled.map_or(range.count, |count| count as u32);
         let mapped = self.map_unfilled(PageRange::new(range.first, unfilled), bytes, access);
         let (pages, _) = bytes.as_chunks();
         let bytes = pages.iter().map(Some).chain(std::iter::repeat(None));
         for (page, bytes) in range.pages().zip(bytes).skip(mapped as usize) {
-            self.fill(page, bytes);
+            self.overwrite(page, bytes);
         }
         let first = PageNumber(range.first.0 + mapped);
         self.set_access(PageRange::new(first, range.count - mapped), access)
@@ -108,10 +133,17 @@ impl View {
     /// If the page is accessible, has a twin, or is out of bounds.
     pub fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
         self.assert_can_be_filled(page);
-        let inner = &*self.inner;
+        self.before_fill(page.into());
+        self.overwrite(page, bytes);
+    }
+
+    /// Fills a page that [can be filled](Self::assert_can_be_filled) through the alias.
+    fn overwrite(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
         self.filled.insert(page);
-        let target = inner.memory.page(page_offset(page)).as_ptr();
-        let target = target.cast_mut().cast::<PageBytes>();
+        let words = self.inner.memory.page(page_offset(page));
+        // Unlike a store, a load that faults also maps the page's neighbors.
+        std::hint::black_box(words[0].load(Ordering::Relaxed));
+        let target = words.as_ptr().cast_mut().cast::<PageBytes>();
         let bytes = bytes.unwrap_or(&[0; PAGE_BYTES]);
         // SAFETY: the application cannot access the page, and the protocol only accesses it through
         // this `View`, which is borrowed exclusively. `bytes` cannot overlap the page, because all

@@ -34,7 +34,7 @@ mod fault_dispatch;
 mod fill;
 mod handle;
 mod masked_store;
-mod retained;
+mod recycle;
 mod signal_stack;
 mod twins;
 
@@ -53,6 +53,7 @@ use buffer_pool::BufferPool;
 use fault_dispatch::Registration;
 use fill::FilledPages;
 use masked_store::Patcher;
+use recycle::Leftovers;
 use twins::Twins;
 
 pub use plurix_protocol::team::Access;
@@ -61,7 +62,6 @@ pub use plurix_wire::message::PageRange;
 pub use atomic_cell::{Cell, Number};
 pub use fault_dispatch::FaultHandler;
 pub use handle::ViewHandle;
-pub use retained::RetainedPages;
 pub use signal_stack::with_fault_stack;
 
 /// Maximum number of neighbors on each side that are remapped together with a faulting page.
@@ -101,8 +101,7 @@ pub struct View {
     comparer: Comparer,
     patcher: Patcher,
     system_calls: u64,
-    /// The pages that outlive the view as [`RetainedPages`].
-    retained: Vec<PageRange>,
+    leftovers: Leftovers,
     /// The first failed protection change. The protocol has no way to handle such an error, so the
     /// driver collects it with [`take_failure`](Self::take_failure).
     pub(crate) failure: Option<Error>,
@@ -148,11 +147,14 @@ impl View {
     }
 
     fn with_mechanism(bytes: usize, mechanism: Mechanism) -> io::Result<Self> {
+        Self::with_memory(ViewMemory::new(bytes, mechanism)?, mechanism)
+    }
+
+    fn with_memory(memory: ViewMemory, mechanism: Mechanism) -> io::Result<Self> {
         let backend = match mechanism {
             Mechanism::Userfault | Mechanism::Mprotect => Backend::Native,
             Mechanism::Emulated => Backend::Emulated,
         };
-        let memory = ViewMemory::new(bytes, mechanism)?;
         let inner = Inner {
             registration: OnceLock::new(),
             table: ZeroedSlice::new(backend, memory.len() / PAGE_BYTES)?,
@@ -170,7 +172,7 @@ impl View {
             comparer: Comparer::detect(),
             patcher: Patcher::detect(),
             system_calls: 0,
-            retained: Vec::new(),
+            leftovers: Leftovers::default(),
             failure: None,
         })
     }
@@ -334,16 +336,6 @@ impl Drop for View {
         if let Some(registration) = self.inner.registration.get() {
             registration.set_handler(None);
         }
-        self.release_unretained();
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        // Release the pages before unmapping. Unmapping populated memory is slow and blocks every
-        // `mmap` in the process. If this fails, the memory is released with the mapping.
-        let all = byte_range(0..self.page_count());
-        let _ = self.memory.access_control().discard(all);
     }
 }
 

@@ -45,7 +45,7 @@ use crate::state_hash::NoDebug;
 use checkpoint::CheckpointState;
 pub use checkpoint::{
     BufferLimits, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
-    CheckpointRequest, LinkId, UnexpectedReply,
+    CheckpointRequest, Lane, LinkId, UnexpectedReply,
 };
 use hold_window::HoldWindow;
 use message_log::{MessageLogging, ReplayGuard};

@@ -33,7 +33,7 @@ fn pages_are_read_from_the_own_host_or_else_from_all_holders() {
         let (mut used, mut zeros, mut stored) = (String::new(), Vec::new(), Vec::new());
         for command in drain(&mut client) {
             match command {
-                Connect(_, address) => used += &address,
+                Connect(_, address, _) => used += &address,
                 Loaded(pages) => zeros.push(pages),
                 SendToStore(_, StoreRequest::Read(_, ranges)) => {
                     stored.extend(ranges.iter().flat_map(|it| it.pages()));
@@ -106,7 +106,7 @@ fn load_fails_if_only_the_leader_can_reach_the_holders() {
         client.tick(Time(timeouts * TIMEOUT));
         while let Some(command) = client.poll() {
             match command {
-                Connect(link, _) => client.on_store_closed(link, "refused"),
+                Connect(link, ..) => client.on_store_closed(link, "refused"),
                 Unavailable(reason) => return assert_eq!(reason, unreachable),
                 _ if command == LOCATE => receive(&mut client, located("b", true)),
                 _ => {}

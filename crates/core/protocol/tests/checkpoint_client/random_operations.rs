@@ -143,7 +143,7 @@ impl World {
                 let responses = self.leader.as_mut().expect("the leader is connected");
                 responses.push_back(response);
             }
-            Connect(id, _) => drop(self.links.insert(id, StoreLink::default())),
+            Connect(id, ..) => drop(self.links.insert(id, StoreLink::default())),
             Close(id) => drop(self.links.remove(&id)),
             SendToStore(id, request) => {
                 let link = self.links.get_mut(&id).expect("the link is open");

@@ -2,6 +2,7 @@
 
 use plurix_protocol::Time;
 use plurix_protocol::team::CheckpointCommand::{Connect, Rewrite, SendToStore, StoreFailed};
+use plurix_protocol::team::Lane;
 use plurix_protocol::team::{
     CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
 };
@@ -75,7 +76,7 @@ fn shard_is_reported_once_all_stores_have_it() {
     let published = TeamCheckpointRequest::Pages(pages(1, 1));
     let mut expected = vec![CheckpointCommand::Send(published)];
     for (link, address) in LINKS.into_iter().zip(addresses("ab")) {
-        expected.push(Connect(link, address));
+        expected.push(Connect(link, address, Lane::Main));
         expected.push(SendToStore(link, StoreRequest::Begin(header(1).id())));
         expected.push(SendToStore(link, StoreRequest::Pages(pages(0, 2))));
     }

@@ -125,7 +125,9 @@ impl ProcessTree {
 
         // Consume the notifications, so that the next poll sleeps again. The caller fetches the
         // events and replies themselves.
-        if has_signal { self.namespaces.drain_signals(); }
+        if has_signal {
+            self.namespaces.drain_signals();
+        }
         if has_reply {
             self.io_threads.reset();
         }

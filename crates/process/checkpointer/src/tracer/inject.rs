@@ -281,7 +281,9 @@ impl BorrowedThread<'_> {
 
         // The thread may have to leave a call of its own first, which overwrites the register for
         // the number. So choose the call only once the instruction has entered the kernel.
-        self.run_to_syscall_stop(|it| !it.has_returned() && it.instruction == site + SYSCALL_BYTES)?;
+        self.run_to_syscall_stop(|it| {
+            !it.has_returned() && it.instruction == site + SYSCALL_BYTES
+        })?;
         let mut registers = ptrace::registers(tid).context(INSTALL)?;
         registers.set_syscall_number(libc::SYS_mmap);
         registers.set_arguments(mmap_arguments(range.clone(), access, placement));

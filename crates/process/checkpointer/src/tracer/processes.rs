@@ -55,7 +55,8 @@ impl Processes {
         // The injected code caches its process id, and the child's memory still has the parent's.
         // Zero clears that cache.
         if self.has_cached_pids {
- super::fast_path::set_cached_pid(Tracee::main(pid), 0); }
+            super::fast_path::set_cached_pid(Tracee::main(pid), 0);
+        }
         let child = self.new_child_record(parent, pid);
 
         // A restore passes each process as a fork of the first one. That includes the first itself,
@@ -211,9 +212,7 @@ impl Processes {
             "self" => reader.pid,
             id => nested_ids::outer_id(reader.tid, id.parse().ok()?, self.by_id.keys().copied()),
         };
-        self.by_id
-            .get(&pid)
-            .filter(|process| process.is_prepared())
+        self.by_id.get(&pid).filter(|process| process.is_prepared())
     }
 
     /// Marks the processes to which `sender` is about to send SIGKILL with `call`. Their deaths

@@ -10,7 +10,10 @@
 
 use super::missing_pages::NeedsAllPages;
 use super::tasks::NO_SIGNAL;
-use super::{Allocations, Exit, HAS_KCMP, HAS_PIDFD_GETFD, Host, InitialStack, Process, ProcessTree, Tracee, translation};
+use super::{
+    Allocations, Exit, HAS_KCMP, HAS_PIDFD_GETFD, Host, InitialStack, Process, ProcessTree, Tracee,
+    translation,
+};
 use crate::container::nested_ids;
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::{self, Stop, Syscall};
@@ -235,7 +238,11 @@ impl ProcessTree {
 
     /// Prepares process `pid`, which has just executed a program, for checkpoints. Returns the
     /// program's stack if that has succeeded.
-    fn prepare_new_program(&mut self, host: &mut dyn Host, pid: Pid) -> Result<Option<InitialStack>> {
+    fn prepare_new_program(
+        &mut self,
+        host: &mut dyn Host,
+        pid: Pid,
+    ) -> Result<Option<InitialStack>> {
         let needs_stub = self.uses_stub_for_ordinary_calls();
         let stack = self.processes.on_executed(pid, || {
             if needs_stub {

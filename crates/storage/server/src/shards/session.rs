@@ -65,6 +65,10 @@ impl Session {
                 let ranges = self.store.ranges(shard);
                 ranges.map(StoreResponse::Ranges).map_err(describe)
             }
+            StoreRequest::Directory => {
+                let path = std::path::absolute(self.store.path()).map_err(|it| it.to_string());
+                path.map(|it| StoreResponse::Directory(it.to_string_lossy().into_owned()))
+            }
             StoreRequest::Drain => {
                 self.store.drain();
                 Ok(StoreResponse::Done)

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BytesMut};
 use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
 
 use super::compression;
@@ -176,26 +176,26 @@ pub(crate) fn read_page(
     RawFile::new(directory, format::name(id)).page(entry)
 }
 
-/// Reads and decodes the pages of `entries` from the file `name`, and returns them concatenated.
+/// Reads and decodes the pages of `entries` from the file `name` into `pages`, one for each.
 /// Pages that follow each other closely in the file are read together.
 pub(crate) fn read_pages(
     directory: &dyn ReadFiles,
     name: String,
     entries: &[Entry],
-) -> Result<Bytes, StoreError> {
+    pages: &mut [PageBytes],
+) -> Result<(), StoreError> {
     let file = RawFile::new(directory, name);
-    let mut buffer = aligned_zeros(entries.len() * PAGE_BYTES);
     let is_near = |one: &Entry, next: &Entry| {
         let gap = next.blob.offset.checked_sub(end_of(one));
         gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
     };
-    let (mut rest, _) = buffer.as_chunks_mut();
+    let mut rest = pages;
     for group in entries.chunk_by(is_near) {
         let pages;
         (pages, rest) = rest.split_at_mut(group.len());
         file.fill_pages(group, pages)?;
     }
-    Ok(buffer.freeze())
+    Ok(())
 }
 
 /// Returns the offset that follows the blob of `entry`.
@@ -204,7 +204,7 @@ fn end_of(entry: &Entry) -> u64 {
 }
 
 /// Returns `length` zeros that are aligned in memory, so that the directory can use direct I/O.
-fn aligned_zeros(length: usize) -> BytesMut {
+pub(crate) fn aligned_zeros(length: usize) -> BytesMut {
     let mut bytes = BytesMut::zeroed(length + BLOCK_BYTES);
     bytes.advance(bytes.as_ptr().addr().wrapping_neg() % BLOCK_BYTES);
     bytes.truncate(length);
@@ -278,12 +278,13 @@ impl<'a> RawFile<'a> {
     }
 
     /// Reads the blobs of `entries`, which ascend in the file, with one request. Verifies them, and
-    /// decodes them into the zeroed `pages`.
+    /// decodes them into `pages`.
     fn fill_pages(&self, entries: &[Entry], pages: &mut [PageBytes]) -> Result<(), StoreError> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return Ok(());
         };
         if entries.iter().all(|entry| entry.blob.codec == Codec::Zero) {
+            pages.as_flattened_mut().fill(0);
             return Ok(());
         }
         let start = first.blob.offset;
@@ -300,12 +301,15 @@ impl<'a> RawFile<'a> {
         for (entry, page) in entries.iter().zip(pages) {
             let blob = &stored[(entry.blob.offset - start) as usize..][..entry.blob.length.into()];
             self.check_blob(entry, blob)?;
+            if entry.blob.codec == Codec::Zero {
+                page.fill(0);
+            }
             self.decode(entry, blob, page)?;
         }
         Ok(())
     }
 
-    /// Decodes the verified `blob` of `entry` into the zeroed `page`.
+    /// Decodes the verified `blob` of `entry` into `page`, which must be zeroed for a zero blob.
     fn decode(&self, entry: &Entry, blob: &[u8], page: &mut PageBytes) -> Result<(), StoreError> {
         if compression::decode(entry.blob.codec, blob, page) {
             return Ok(());

@@ -205,7 +205,7 @@ impl World {
                     let connection = self.checkpointing(station).connection;
                     self.send_from_client(connection, &message);
                 }
-                CheckpointCommand::Connect(link, address) => {
+                CheckpointCommand::Connect(link, address, _) => {
                     let connection = self.connect_to_store(Lane::Station(station), &address);
                     self.checkpointing(station).links.insert(link, connection);
                 }
@@ -413,8 +413,13 @@ impl World {
             if unchanged.is_empty() {
                 continue;
             }
-            let mut retained = station.peer.view_mut().retain(&unchanged);
-            let pages: Vec<_> = unchanged.iter().flat_map(|it| retained.take(*it)).collect();
+            let Some(view) = station.peer.view_mut().recycle(&unchanged) else {
+                continue;
+            };
+            let pages: Vec<_> = unchanged
+                .iter()
+                .flat_map(|it| view.copy_retained(*it))
+                .collect();
             self.stats
                 .cover_if(!pages.is_empty(), CoveragePoint::PagesRetained);
             for page in pages.iter().flat_map(Pages::iter) {

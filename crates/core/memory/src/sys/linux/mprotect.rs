@@ -151,6 +151,10 @@ impl AccessControl for Mprotect {
         Ok(self.set(0..self.bytes, Access::Write).map(drop)?)
     }
 
+    fn protect_all(&self) -> io::Result<()> {
+        Ok(self.set(0..self.bytes, Access::None).map(drop)?)
+    }
+
     fn discard(&self, range: Range<usize>) -> bool {
         // SAFETY: the range is within the mapping, and the caller no longer needs its contents.
         unsafe { self.alias.remove(range) }.is_ok()

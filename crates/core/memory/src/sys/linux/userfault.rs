@@ -79,10 +79,15 @@ impl Userfault {
             alias,
             bytes,
         };
-        let all = backend.addresses(0..bytes);
-        let result = backend.descriptor.register(&all, MODES);
-        result.map_err(with_call_name("UFFDIO_REGISTER"))?;
+        backend.register()?;
         Ok(backend)
+    }
+
+    fn register(&self) -> io::Result<()> {
+        let result = self
+            .descriptor
+            .register(&self.addresses(0..self.bytes), MODES);
+        result.map_err(with_call_name("UFFDIO_REGISTER"))
     }
 
     fn addresses(&self, range: Range<usize>) -> Range<u64> {
@@ -211,6 +216,12 @@ impl AccessControl for Userfault {
     fn unprotect_all(&self) -> io::Result<()> {
         let result = self.descriptor.unregister(&self.addresses(0..self.bytes));
         result.map_err(with_call_name("UFFDIO_UNREGISTER"))
+    }
+
+    fn protect_all(&self) -> io::Result<()> {
+        self.register()?;
+        self.set_access(0..self.bytes, Access::Write, Access::None)
+            .map(drop)
     }
 
     fn discard(&self, range: Range<usize>) -> bool {

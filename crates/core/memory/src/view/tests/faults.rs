@@ -295,3 +295,19 @@ fn view_can_be_dropped_during_concurrent_faults() {
         }
     }
 }
+
+#[test]
+fn pages_of_an_abandoned_view_fault_again_after_recycling() {
+    for old in stations(1) {
+        let load = |station: &Station| {
+            let handle = station.handle();
+            with_fault_stack(|| handle.slice::<u8>(5 * 4096, 1).unwrap()[0]).unwrap()
+        };
+        assert_eq!(load(&old), 5);
+        old.view().abandon().unwrap();
+        store(&old.view(), 5 * 4096, &[9]);
+        let station = Station::new(old.view().recycle(&[]).unwrap(), 1);
+        assert_eq!(load(&station), 5);
+        assert_eq!(station.take_faults(), [(5, Access::Read)]);
+    }
+}

@@ -6,6 +6,7 @@ mod borrows;
 mod faults;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod races;
+mod recycling;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod subprocess;
 

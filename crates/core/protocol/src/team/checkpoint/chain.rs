@@ -69,6 +69,12 @@ impl CheckpointChain {
         self.base = CheckpointBase::Incremental(restored_from);
     }
 
+    /// Returns the checkpoint that the team has resumed from.
+    #[must_use]
+    pub fn restored_from(&self) -> CommitNumber {
+        self.restored_from
+    }
+
     /// Returns the kind of barrier that this station proposes before `phase`: a checkpoint barrier
     /// if it `wants_checkpoint` and none is in progress.
     pub fn barrier_kind(&mut self, phase: u64, wants_checkpoint: bool) -> BarrierKind {

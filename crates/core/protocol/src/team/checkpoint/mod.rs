@@ -45,7 +45,7 @@ use buffer::Buffer;
 pub use buffer::BufferLimits;
 pub use chain::CheckpointChain;
 pub use client::{
-    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest, LinkId,
+    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest, Lane, LinkId,
     UnexpectedReply,
 };
 

@@ -148,6 +148,12 @@ impl<V: View> Peer<V> {
         is_added
     }
 
+    /// Returns the pages of the region that contains `page`.
+    #[must_use]
+    pub fn region_range(&self, page: PageNumber) -> Option<PageRange> {
+        self.regions.region(page).map(|region| region.range)
+    }
+
     /// Handles a page fault and returns whether the access can proceed. If not, retry after a
     /// message has been [handled](Self::handle), pages have been [collected](Self::collect), or a
     /// timeout has expired.

@@ -44,7 +44,7 @@ impl AccessTimer {
         let is_local = self.is_new();
         let before = *self.before.get_or_insert_with(|| Before {
             dirty_pages: core.peer.dirty_pages(),
-            loads: core.checkpoints.loads,
+            loads: core.checkpoints.loads.completed,
             is_buffer_full: core.peer.is_checkpoint_buffer_full(),
         });
         if !request(core)? {
@@ -54,7 +54,7 @@ impl AccessTimer {
         // The first write to a local page after a checkpoint faults only because of that
         // checkpoint.
         let is_first_write = is_local && core.peer.dirty_pages() > before.dirty_pages;
-        if checkpoints.loads > before.loads {
+        if checkpoints.loads.completed > before.loads {
             checkpoints.lost.loading += time;
         } else if access == Access::Write
             && checkpoints.has_started()

@@ -442,7 +442,7 @@ impl Core {
                     barrier_released = true;
                 }
                 Command::AbandonCheckpoint(barrier) => self.checkpoints.abandon(barrier),
-                Command::Load(range) => self.checkpoints.load(range),
+                Command::Load(range) => self.load(range)?,
                 Command::Checkpoint {
                     barrier,
                     pages,
@@ -477,7 +477,10 @@ impl StateMachine for Core {
     }
 
     fn keep_spinning(&mut self, until: &mut Instant) -> bool {
-        Instant::now() < *until && self.spinner.yield_cpu().is_some()
+        // A store takes far longer than a wake-up, and its threads may need this core.
+        !self.checkpoints.loads.is_waiting_for_store
+            && Instant::now() < *until
+            && self.spinner.yield_cpu().is_some()
     }
 
     fn poll_input(&mut self) -> bool {

@@ -5,7 +5,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_checkpoint::{CheckpointConnector, Mailbox};
@@ -24,7 +23,7 @@ use crate::team::engine::datagram_transport::DatagramTransport;
 use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
 use crate::team::recovery::checkpoint::Checkpoints;
-use crate::team::recovery::local::LocalPages;
+use crate::team::recovery::load::PreviousMemory;
 use crate::team::{CheckpointPolicy, TeamError, TeamOptions};
 
 /// Interval at which a joining station checks for membership changes.
@@ -114,30 +113,10 @@ impl Endpoint {
     }
 }
 
-/// What remains of the memory of the previous membership epoch.
-pub(crate) struct PreviousMemory {
-    /// Releases everything except `local_pages`.
-    pub(crate) unmap_thread: JoinHandle<()>,
-    pub(crate) local_pages: Option<LocalPages>,
-}
-
-/// Reserves address space for the team's regions. If that fails, releases the `previous` epoch's
-/// mapping, and retries.
-fn reserve_view(
-    station: &Station,
-    team: &TeamOptions,
-    previous: &mut Option<PreviousMemory>,
-) -> Result<View, TeamError> {
+/// Reserves address space for the team's regions.
+fn reserve_view(station: &Station, team: &TeamOptions) -> Result<View, TeamError> {
     let bytes = station.heap_bytes();
-    let mut view = View::reserve(bytes, team.mechanism);
-    if view.is_err()
-        && let Some(previous) = previous.take()
-    {
-        drop(previous.local_pages);
-        // If the thread panicked, the panic has already been printed.
-        let _ = previous.unmap_thread.join();
-        view = View::reserve(bytes, team.mechanism);
-    }
+    let view = View::reserve(bytes, team.mechanism);
     view.map_err(|error| match &error {
         MemoryError::View { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {
             TeamError::Reservation(bytes)
@@ -151,12 +130,15 @@ pub(crate) fn create_engine(
     station: &mut Station,
     team: &TeamOptions,
     endpoint: &mut Endpoint,
-    mut previous: Option<PreviousMemory>,
+    previous: Option<PreviousMemory>,
 ) -> Result<(Engine, Epoch)> {
     // Reserve memory first, so that peers do not wait for a station that is going to fail.
-    let view = reserve_view(station, team, &mut previous)?;
+    let (view, retained_from) = match previous {
+        Some(previous) => (previous.view, previous.checkpoint),
+        None => (reserve_view(station, team)?, None),
+    };
     let (mut resources, epoch) = connect(station, team, endpoint)?;
-    resources.checkpoints.local_pages = previous.and_then(|it| it.local_pages);
+    resources.checkpoints.loads.retained_from = retained_from;
     let peer = Peer::new(Rank(epoch.rank), epoch.size(), team.tuning.clone(), view);
     let engine = Engine::new(peer, resources, team.spin).map_err(ErrorKind::system)?;
     engine.with(|core| core.on_failure = team.on_failure);

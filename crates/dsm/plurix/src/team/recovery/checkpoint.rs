@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 use plurix_checkpoint::{Attempt, CheckpointPolicy, Mailbox, Scheduler};
 use plurix_protocol::Span;
 use plurix_protocol::team::{BufferLimits, CheckpointChain, CheckpointRequest};
-use plurix_wire::message::PageRange;
 use plurix_wire::message::introspection::CheckpointTiming;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, SyncState};
 use plurix_wire::{CommitNumber, PAGE_BYTES};
 use tracing::debug;
 
-use super::local::LocalPages;
+use super::load::Loads;
 use crate::checkpoint::MemoryBudget;
 use crate::team::statistics::costs::LostTime;
 
@@ -42,18 +41,13 @@ pub(crate) struct Checkpoints {
     pub(crate) chain: CheckpointChain,
     /// The last checkpoint that has committed, or else the one that the team resumed from.
     pub(crate) latest: Option<CommitNumber>,
-    /// The pages retained from the previous epoch, until the checkpoint thread takes them.
-    pub(crate) local_pages: Option<LocalPages>,
-    /// Number of pages that were restored from `local_pages`.
-    pub(crate) retained: u64,
+    pub(crate) loads: Loads,
     /// Number of committed checkpoints.
     pub(crate) taken: u64,
     /// Pages that this station contributed to committed checkpoints.
     pub(crate) pages: u64,
     /// Number of contributed pages that the page server had already snooped.
     pub(crate) snooped: u64,
-    /// Number of page ranges that have arrived from the checkpoint that the team resumed from.
-    pub(crate) loads: u64,
     pub(crate) lost: LostTime,
     /// When the protocol was last given input that can open a barrier.
     last_input: Instant,
@@ -74,12 +68,10 @@ impl Checkpoints {
             has_failed: false,
             chain: CheckpointChain::default(),
             latest: None,
-            local_pages: None,
-            retained: 0,
+            loads: Loads::default(),
             taken: 0,
             pages: 0,
             snooped: 0,
-            loads: 0,
             lost: LostTime::default(),
             last_input: Instant::now(),
             committed_phase: 0,
@@ -184,11 +176,6 @@ impl Checkpoints {
     /// Returns whether a blocking checkpoint is in progress.
     pub(crate) fn blocks_workers(&self) -> bool {
         self.chain.is_in_progress() && self.policy.is_some_and(CheckpointPolicy::is_blocking)
-    }
-
-    /// Requests pages from the checkpoint that the team resumed from.
-    pub(crate) fn load(&self, range: PageRange) {
-        self.mailbox.post(self.chain.load(range));
     }
 
     /// Starts a checkpoint after its barrier has been released.

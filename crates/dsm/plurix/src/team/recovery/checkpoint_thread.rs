@@ -8,12 +8,10 @@
 
 use std::time::{Duration, Instant};
 
-use plurix_checkpoint::{CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox};
+use plurix_checkpoint::{CheckpointConnector, ConnectedClient, Event, Mailbox};
 use plurix_protocol::team::CheckpointRequest;
-use plurix_wire::message::peer::Pages;
 
-use super::local::LocalPages;
-use crate::team::engine::Engine;
+use crate::team::engine::{Core, Engine};
 
 /// Number of pages to collect per batch. A batch holds the driver lock for about 20 µs, which may
 /// delay a worker.
@@ -25,7 +23,8 @@ pub(crate) struct CheckpointDriver<'e> {
     engine: &'e Engine,
     mailbox: Mailbox,
     client: ConnectedClient,
-    local_pages: Option<LocalPages>,
+    /// When to release the pages that no load has requested, if there may be any.
+    release_at: Option<Instant>,
     /// See [`CheckpointConnector::delay`].
     delay: Duration,
     /// The earliest time at which pages of the current checkpoint may be collected.
@@ -42,7 +41,7 @@ impl<'e> CheckpointDriver<'e> {
             engine,
             client: ConnectedClient::new(connector.clone(), mailbox.clone()),
             mailbox,
-            local_pages: engine.with(|core| core.checkpoints.local_pages.take()),
+            release_at: Some(Instant::now()),
             delay: connector.delay,
             collect_at: Instant::now(),
         }
@@ -55,45 +54,30 @@ impl<'e> CheckpointDriver<'e> {
                 self.submit(job);
                 self.handle_events();
             }
-            self.local_pages.take_if(LocalPages::is_expired);
+            let next_release_in = self.release_if_due();
             let timeout = self.client.advance();
             self.handle_events();
             if !self.collect() && timeout != Some(Duration::ZERO) {
-                let expiry = self.local_pages.as_ref().map(|_| CHECK_PERIOD);
-                let timeouts = [timeout, expiry, self.next_collect_in()];
+                let timeouts = [timeout, next_release_in, self.next_collect_in()];
                 self.client.sleep(timeouts.into_iter().flatten().min(), &[]);
             }
         }
     }
 
     fn submit(&mut self, job: CheckpointRequest) {
-        match job {
-            CheckpointRequest::Load { checkpoint, range } => {
-                let (found, rest) =
-                    LocalPages::split_load(&mut self.local_pages, checkpoint, range);
-                for range in rest {
-                    (self.client.machine).submit(CheckpointRequest::Load { checkpoint, range });
-                }
-                for pages in found {
-                    self.install(&pages, pages.range.count.into());
-                }
-            }
-            CheckpointRequest::Upload { .. } => {
-                self.collect_at = Instant::now() + self.delay;
-                self.client.machine.submit(job);
-            }
-            CheckpointRequest::Abandon(_) => self.client.machine.submit(job),
+        if let CheckpointRequest::Upload { .. } = job {
+            self.collect_at = Instant::now() + self.delay;
         }
+        self.client.machine.submit(job);
     }
 
-    /// Passes `pages` of the checkpoint to the protocol, of which `retained` were kept locally.
-    fn install(&self, pages: &Pages, retained: u64) {
-        // Ignore a failure of the team, which the workers report.
-        let _ = self.engine.wait(|core| {
-            core.checkpoints.retained += retained;
-            core.checkpoints.loads += 1;
-            Ok(Some(core.peer.on_pages_loaded(pages)?))
-        });
+    /// Releases unrequested pages if that is due, and returns the time until it is due again.
+    fn release_if_due(&mut self) -> Option<Duration> {
+        if self.release_at? <= Instant::now() {
+            let delay = self.engine.with(Core::release_unrequested_pages);
+            self.release_at = delay.map(|delay| Instant::now() + delay);
+        }
+        Some(self.release_at?.saturating_duration_since(Instant::now()))
     }
 
     /// Returns the time until pages may be collected, if it is not zero.
@@ -134,7 +118,13 @@ impl<'e> CheckpointDriver<'e> {
         while let Some(event) = self.client.next_event() {
             match event {
                 Event::Rewrite(ranges) => self.engine.with(|core| core.peer.rewrite(ranges)),
-                Event::Loaded(pages) => self.install(&pages, 0),
+                Event::Loaded(pages) => {
+                    // Ignore a failure of the team, which the workers report.
+                    let _ = self
+                        .engine
+                        .wait(|core| core.on_pages_read(&pages).map(Some));
+                    self.release_at.get_or_insert_with(Instant::now);
+                }
                 Event::Finished(barrier, commit, snooped) => {
                     self.engine.end_checkpoint(barrier, commit, snooped);
                 }

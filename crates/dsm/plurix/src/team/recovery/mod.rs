@@ -2,5 +2,6 @@
 
 pub(super) mod checkpoint;
 pub(super) mod checkpoint_thread;
-pub(super) mod local;
+pub(super) mod load;
 pub(super) mod message_logging;
+mod read_ahead;

@@ -16,12 +16,11 @@ use plurix_protocol::team::message_log::MessageLog;
 use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
-use super::engine::{AccessTimer, Counts, Engine};
+use super::engine::{AccessTimer, Core, Counts, Engine};
 use super::membership::watchdog::Warnings;
 use super::membership::{Membership, is_recoverable, join};
 use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
-use super::recovery::local::LocalPages;
 use super::statistics::costs::Costs;
 use super::statistics::recovery_timer::RecoveryTimer;
 use super::statistics::reporter::{Reporter, Totals};
@@ -32,7 +31,6 @@ use crate::checkpoint::CheckpointPolicy;
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
-use crate::threading::spawn_named;
 use crate::transaction::Transaction;
 use type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
 use worker_threads::{WorkerResult, run_phases, values_or_root_cause};
@@ -250,13 +248,8 @@ impl Station {
                 quick_restarts = 0;
             }
             log = engine.with(|core| core.peer.take_message_log());
-            let local_pages = engine.with(LocalPages::retain);
-            // Unmapping takes as long as hundreds of messages, so it runs in the background while
-            // the next epoch forms.
-            previous = Some(join::PreviousMemory {
-                unmap_thread: spawn_named("plurix-memory", move || drop(engine))?,
-                local_pages,
-            });
+            previous = engine.with(Core::take_memory);
+            drop(engine);
             self.back_off(team, quick_restarts, &error)?;
         }
     }
@@ -311,7 +304,7 @@ fn run_member(
         checkpoints: core.checkpoints.taken,
         checkpoint_pages: core.checkpoints.pages,
         snooped_pages: core.checkpoints.snooped,
-        retained_pages: core.checkpoints.retained,
+        retained_pages: core.checkpoints.loads.retained_pages,
         preserved_phases: (core.peer.message_log()).map_or(0, MessageLog::phases_preserved),
     });
     station.transaction(|tx| {

@@ -174,7 +174,8 @@ impl Trampolines {
     /// Returns whether `tracee` has the same trampolines, at the same distance from its `entry`
     /// point. This is much cheaper than identifying the file through `/proc`.
     fn are_in(&self, tracee: Tracee, entry: u64) -> bool {
-        !self.code.is_empty() && read_code(tracee, self.range(entry)).is_ok_and(|it| it == self.code)
+        !self.code.is_empty()
+            && read_code(tracee, self.range(entry)).is_ok_and(|it| it == self.code)
     }
 }
 

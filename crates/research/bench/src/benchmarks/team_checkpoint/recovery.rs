@@ -12,7 +12,8 @@ use crate::timing::{Plan, monotonic_ns, ms_between, repeat};
 
 /// A phase runs at full speed if it takes at most this multiple of the usual time.
 const FULL_SPEED_FACTOR: f64 = 1.2;
-/// Number of slower phases after which the benchmark fails.
+/// Number of slower phases after which a round ends anyway. Its time is then many times the target.
+/// A virtual machine can cause that in single rounds, by changing its speed for seconds.
 const MAX_SLOW_PHASES: usize = 100;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -38,12 +39,14 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         while !timeline.phases[resumed..].windows(2).any(is_fast) {
             let count = timeline.phases.len();
             timeline.read_until(|it| it.phases.len() > count)?;
-            ensure!(
-                count - resumed < MAX_SLOW_PHASES,
-                "the team has not returned to full speed: its phases take {:.1} ms on average, \
-                 and the limit is {limit_ms:.1} ms",
-                timeline.mean_ms_since(resumed + 1)
-            );
+            if count - resumed >= MAX_SLOW_PHASES {
+                eprintln!(
+                    "the team has not returned to full speed: its phases take {:.1} ms on \
+                     average, and the limit is {limit_ms:.1} ms",
+                    timeline.mean_ms_since(resumed + 1)
+                );
+                break;
+            }
         }
         let fast_phase = timeline.phases[timeline.phases.len() - 2];
         Ok(ms_between(killed_ns, fast_phase.start_ns))

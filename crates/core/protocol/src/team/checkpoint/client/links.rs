@@ -16,8 +16,8 @@ pub struct LinkId(pub u64);
 
 /// Distinguishes the connections to one store. The store executes the requests of each connection
 /// in order, and those of different connections concurrently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lane {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Lane {
     /// Carries uploads, and the small loads that a page fault usually waits for.
     Main,
     /// One of several lanes for large loads.
@@ -99,7 +99,7 @@ impl Links {
             waiting_since: None,
         };
         self.stores.insert(id, link);
-        self.emit(CheckpointCommand::Connect(id, address.to_owned()));
+        self.emit(CheckpointCommand::Connect(id, address.to_owned(), lane));
         id
     }
 

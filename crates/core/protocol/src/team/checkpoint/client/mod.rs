@@ -38,8 +38,8 @@ use plurix_wire::{CommitNumber, DigestFn, HostId, Rank, TeamId};
 
 use crate::team::COORDINATOR;
 use crate::{Span, Time};
-pub use links::LinkId;
 use links::{Expected, Links};
+pub use links::{Lane, LinkId};
 use load::Loads;
 use upload::Upload;
 
@@ -81,7 +81,7 @@ pub enum CheckpointCommand {
     Send(TeamCheckpointRequest),
     /// Connect to a shard store without blocking, and report a failure to
     /// [`on_store_closed`](CheckpointClient::on_store_closed).
-    Connect(LinkId, StoreAddress),
+    Connect(LinkId, StoreAddress, Lane),
     /// Send this request to a store, as soon as it is connected.
     SendToStore(LinkId, StoreRequest),
     /// Close the connection to a store, or stop connecting to it.

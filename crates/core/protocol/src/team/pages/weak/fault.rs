@@ -181,6 +181,36 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
+    /// Installs the `Shared` home pages in `range`, which have been loaded from the checkpoint as a
+    /// part of `pages`.
+    ///
+    /// If a write stream is about to reach them, they become writable immediately, because removing
+    /// write protection costs half as much as installing a page. The last few stay read-only, so
+    /// that the stream continues only if the program still writes.
+    pub(super) fn install_loaded(&mut self, range: PageRange, pages: &Pages) {
+        let settings = &self.context.settings;
+        let window = self.pages.write_streams.write_window(range.first, settings);
+        let candidates = match window >= settings.min_write_stream_pages {
+            true => range.count.saturating_sub(settings.min_write_stream_pages),
+            false => 0,
+        };
+        let candidates = PageRange::new(range.first, candidates).pages();
+        let private = candidates.take_while(|page| !self.pages.copysets.has_copies(*page));
+        let writable = PageRange::new(range.first, private.count() as u32);
+        if writable.count > 0 {
+            for page in writable.pages() {
+                self.context.checkpoint.mark_dirty(page);
+                self.pages.regions.set(page, State::Exclusive);
+            }
+            self.pages.write_streams.record_request(writable);
+            let bytes = pages.bytes_of(writable);
+            self.context.view.install(writable, bytes, Access::Write);
+        }
+        if let Some(read_only) = PageRange::between(writable.end(), range.end()) {
+            self.context.install(read_only, pages);
+        }
+    }
+
     /// Makes `page` writable, along with the pages of its block that are in the same state. For
     /// home pages, a sequential write stream also unprotects the following pages.
     pub(super) fn make_writable(&mut self, page: PageNumber, state: State) {

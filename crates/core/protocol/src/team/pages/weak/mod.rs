@@ -196,7 +196,7 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         let regions = &mut self.pages.regions;
         let arrived = regions.transition(pages.range.pages(), State::Loading, State::Shared);
         for range in PageRange::coalesce(arrived) {
-            self.context.install(range, pages);
+            self.install_loaded(range, pages);
         }
         self.serve_deferred()
     }
