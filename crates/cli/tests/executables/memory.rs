@@ -31,6 +31,24 @@ fn recover(mut run: Run<'_>) {
 }
 
 #[test]
+#[ignore = "slow"]
+fn slow_large_checkpoint_is_uploaded_as_several_shards() {
+    if std::thread::available_parallelism().unwrap().get() < 2 {
+        return plurix_skip::skip("cores", "one core uploads one shard".to_owned());
+    }
+    let sandbox = Sandbox::with_program("large_stencil.c", "-fopenmp");
+    let program = "../large_stencil 1100";
+    let options = "--dir ../heap --checkpoint-interval 1h";
+    let mut run = sandbox.start(&format!("exec $PLURIX run {options} {program}"));
+    run.wait_for_log("point 1");
+    run.checkpoint_and_release();
+    assert_ne!(sandbox.native("find ../heap -name '*-1.shard'").text(), "");
+    run.wait_for_log("point 2");
+    run.kill_and_finish()
+        .assert_equals(&sandbox.native(program));
+}
+
+#[test]
 fn snapshot_is_consistent_and_invisible() {
     let commands = [
         "--checkpoint-buffer 8MiB ../rewriter 40 40",

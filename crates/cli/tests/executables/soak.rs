@@ -1,7 +1,7 @@
 //! The cost of a checkpoint does not grow with the age of its job.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 
@@ -12,6 +12,8 @@ const CHECKPOINTS: u64 = 10_000;
 const RESTORES: usize = 300;
 /// The permitted growth from the second tenth of the checkpoints to the last.
 const GROWTH_MAX: f64 = 1.2;
+/// Maximum time without a new checkpoint.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What Plurix uses during a series of checkpoints.
 #[derive(Debug)]
@@ -55,6 +57,7 @@ fn disk_bytes(path: &std::path::Path) -> u64 {
 
 /// Calls `sample` every second until the job has `count` checkpoints, and returns their number.
 fn run_until(run: &mut Run<'_>, count: u64, mut sample: impl FnMut(&Run<'_>)) -> u64 {
+    let mut latest = (0, Instant::now());
     loop {
         sample(run);
         std::thread::sleep(Duration::from_secs(1));
@@ -63,6 +66,10 @@ fn run_until(run: &mut Run<'_>, count: u64, mut sample: impl FnMut(&Run<'_>)) ->
         if reached >= count {
             return reached;
         }
+        if reached > latest.0 {
+            latest = (reached, Instant::now());
+        }
+        assert!(latest.1.elapsed() < STALL_TIMEOUT, "{}", run.log());
     }
 }
 

@@ -66,6 +66,12 @@ impl ConnectedClient {
         }
     }
 
+    /// Returns the connector with which the client was created.
+    #[must_use]
+    pub fn connector(&self) -> &CheckpointConnector {
+        &self.connector
+    }
+
     /// Sends and receives without blocking. Returns the maximum time until the next call, which is
     /// zero if there was progress, or `None` if the client has no connections.
     pub fn advance(&mut self) -> Option<Duration> {

@@ -205,7 +205,7 @@ impl Checkpointer {
         }
 
         let upload = self
-            .upload(station_count)
+            .upload(station_count, expected_bytes)
             .inspect_err(|_| self.withdraw())?;
         self.report_lost_time(&clocks);
         let committed = self.commit(upload.state);

@@ -7,7 +7,7 @@
 //! A *station* is a compute node's process. The *tracker* finds and reads the program's modified
 //! pages. Sets of pages are sets of addresses, so their `len` is in bytes.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use plurix::checkpoint::MemoryBudget;
 use plurix_checkpointer::{
@@ -16,21 +16,20 @@ use plurix_checkpointer::{
 
 use super::last_upload::FORK_BYTES_MIN;
 use super::node_shards::RemotePages;
-use super::page_writer::PageWriter;
-use super::{BATCH_BYTES, Uploaded, memory_throttle};
-use crate::lock;
+use super::page_writer::{Batch, PageWriter};
+use super::{Uploaded, memory_throttle};
 use crate::tracer_thread::TracerThread;
 
 /// Copying fewer bytes than this is not worth another thread.
 const THREAD_BYTES_MIN: u64 = 4 << 20;
-/// Number of uploaded bytes that the forks free together.
+/// Number of bytes that each thread uploads before the forks free them.
 const RELEASE_BYTES: u64 = 16 << 20;
 
 /// The pages that were copied to the buffer.
 pub(super) struct Buffered {
     pub(super) pages: RangeSet,
     /// Their concatenated contents. A shortage of memory empties the buffer.
-    contents: Mutex<Vec<u8>>,
+    contents: RwLock<Vec<u8>>,
 }
 
 impl Buffered {
@@ -46,7 +45,7 @@ impl Buffered {
         }
         buffer.truncate(length);
         read_in_parallel(tracker, &pages, &mut buffer)?;
-        let contents = Mutex::new(buffer);
+        let contents = RwLock::new(buffer);
         Ok(Self { pages, contents })
     }
 
@@ -54,21 +53,21 @@ impl Buffered {
     /// thread frees the buffer meanwhile, which happens when memory runs out.
     fn send(&self, writer: &mut PageWriter) -> Uploaded {
         let discarded = || Error::Unsupported("has left no memory for a checkpoint".to_owned());
-        let mut sent_bytes = 0;
-        let mut offset = 0;
-        for batch in self.pages.chunks(BATCH_BYTES) {
-            let range = offset..offset + batch.len() as usize;
-            offset = range.end;
+        let sent_bytes = writer.send_from(&self.pages, |Batch { pages, offset }| {
+            let range = offset as usize..(offset + pages.len()) as usize;
             // Lock for one batch only, so that the other thread need not wait for the upload.
-            let bytes = lock(&self.contents).get(range).map(<[u8]>::to_vec);
-            sent_bytes += writer.send(&batch, bytes.ok_or_else(discarded)?.into())?;
-        }
+            let contents = self.contents.read().unwrap_or_else(PoisonError::into_inner);
+            Ok((pages, contents.get(range).ok_or_else(discarded)?.to_vec()))
+        })?;
         self.free();
         Ok(sent_bytes)
     }
 
     fn free(&self) {
-        *lock(&self.contents) = Vec::new();
+        *self
+            .contents
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = Vec::new();
     }
 }
 
@@ -118,12 +117,12 @@ impl Snapshots {
     fn send_forks(&self, writer: &mut PageWriter, tracer: &TracerThread) -> Uploaded {
         let mut sent_bytes = 0;
         let mut released_end = 0;
-        for part in self.forks.pages().chunks(RELEASE_BYTES) {
-            for batch in part.chunks(BATCH_BYTES) {
-                let mut bytes = vec![0; batch.len() as usize];
-                self.forks.read(&batch, &mut bytes);
-                sent_bytes += writer.send(&batch, bytes.into())?;
-            }
+        for part in self.forks.pages().chunks(RELEASE_BYTES * writer.threads()) {
+            sent_bytes += writer.send_from(&part, |Batch { pages, .. }| {
+                let mut bytes = vec![0; pages.len() as usize];
+                self.forks.read(&pages, &mut bytes);
+                Ok((pages, bytes))
+            })?;
             let part_end = part.iter().last().map_or(0, |range| range.end);
             let forks = Arc::clone(&self.forks);
             tracer.call(move |tree, _| forks.release(tree, released_end..part_end))?;

@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use plurix::checkpoint::Extent;
-use plurix_checkpointer::{Digests, Error, PAGE_BYTES, PAGES_END, RangeSet, Result};
+use plurix_checkpointer::{Digest, Digests, Error, PAGE_BYTES, PAGES_END, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
 const CHUNK_PAGES: u32 = 512;
@@ -153,7 +153,19 @@ impl PageMap {
     pub(crate) fn changed_extents(
         &mut self,
         pages: &RangeSet,
+        bytes: Bytes,
+        capacity: u32,
+    ) -> Result<Vec<Extent>> {
+        let digests = self.digests.hasher().digests(&bytes);
+        self.changed_extents_by_digest(pages, bytes, &digests, capacity)
+    }
+
+    /// Like [`changed_extents`](Self::changed_extents), given the `digests` of the pages in `bytes`.
+    pub(super) fn changed_extents_by_digest(
+        &mut self,
+        pages: &RangeSet,
         mut bytes: Bytes,
+        mut digests: &[Digest],
         capacity: u32,
     ) -> Result<Vec<Extent>> {
         let mut extents = Vec::new();
@@ -161,7 +173,9 @@ impl PageMap {
             let part_length = (part.end - part.start) as usize;
             // The `min` matters only for empty `bytes`, which give each part empty contents.
             let part_bytes = bytes.split_to(part_length.min(bytes.len()));
-            let changed = self.record_contents(part.clone(), &part_bytes);
+            let part_digests;
+            (part_digests, digests) = digests.split_at(part_bytes.len() / PAGE_BYTES as usize);
+            let changed = self.record_contents(part.clone(), part_digests);
             for addresses in changed.iter() {
                 let offsets = addresses.start - part.start..addresses.end - part.start;
                 let contents = slice_contents(&part_bytes, offsets);
@@ -171,34 +185,37 @@ impl PageMap {
         Ok(extents)
     }
 
-    /// Records that the pages at `addresses` now have these `contents`, which are empty for zeros.
-    /// Returns those of the pages that a checkpoint must therefore upload.
-    fn record_contents(&mut self, addresses: Range<u64>, contents: &[u8]) -> RangeSet {
-        if !contents.is_empty() {
-            return self.update_digests(addresses, contents);
+    /// Records that the pages at `addresses` now have contents with these `digests`, which are
+    /// empty for zeros. Returns those of the pages that a checkpoint must therefore upload.
+    fn record_contents(&mut self, addresses: Range<u64>, digests: &[Digest]) -> RangeSet {
+        // Zeros are sent without any bytes, so they are not hashed, and always count as changed. So
+        // does the checkpoint's own metadata.
+        if digests.is_empty() || addresses.start >= MAP_ADDRESS {
+            let all = RangeSet::from(addresses);
+            self.digests.remove(&all);
+            return all;
         }
-        // Zeros are sent without any bytes, so they are not hashed, and always count as changed.
-        let zeros = RangeSet::from(addresses);
-        self.digests.remove(&zeros);
-        zeros
-    }
-
-    /// Hashes the `contents` of the pages at `addresses`, stores the digests, and returns the pages
-    /// whose digests have changed. Empty `contents` stand for zeros.
-    pub(super) fn update_digests(&mut self, addresses: Range<u64>, contents: &[u8]) -> RangeSet {
-        const ZERO_PAGE: &[u8] = &[0; PAGE_BYTES as usize];
-        let mut pages = contents.chunks(PAGE_BYTES as usize);
         let mut changed = RangeSet::default();
-        for address in addresses.step_by(PAGE_BYTES as usize) {
-            let page = pages.next().unwrap_or(ZERO_PAGE);
-            // The checkpoint's own metadata has no digests, and always counts as changed.
-            let is_metadata = address >= MAP_ADDRESS;
-            let has_changed = is_metadata || self.digests.update(address, page);
-            if has_changed {
+        for (address, digest) in addresses.step_by(PAGE_BYTES as usize).zip(digests) {
+            if self.digests.insert(address, *digest) {
                 changed.insert(address..address + PAGE_BYTES);
             }
         }
         changed
+    }
+
+    /// Records the `contents` of the pages at `addresses`, which a restore has loaded. Empty
+    /// `contents` stand for zeros.
+    pub(super) fn update_digests(&mut self, addresses: Range<u64>, contents: &[u8]) {
+        const ZERO_PAGE: &[u8] = &[0; PAGE_BYTES as usize];
+        let mut pages = contents.chunks(PAGE_BYTES as usize);
+        // The checkpoint's own metadata has no digests.
+        for address in
+            (addresses.start..addresses.end.min(MAP_ADDRESS)).step_by(PAGE_BYTES as usize)
+        {
+            self.digests
+                .update(address, pages.next().unwrap_or(ZERO_PAGE));
+        }
     }
 
     /// Returns the page numbers under which a checkpoint stores new contents of `addresses`, which

@@ -3,15 +3,34 @@
 //! Callers name pages by *address*. The page servers store them by *page number*, and the page map
 //! translates between the two. Empty contents stand for pages of zeros, which take no space.
 
+use std::sync::Mutex;
+
 use bytes::Bytes;
-use plurix::checkpoint::CheckpointStore;
+use plurix::checkpoint::{CheckpointStore, CheckpointTicket};
 use plurix_checkpointer::RangeSet;
 
 use super::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
 use super::state::State;
-use super::{BATCH_BYTES, page_source};
+use super::{BATCH_BYTES, Uploaded, page_source};
 use crate::error::CheckpointError;
-use crate::host_error;
+use crate::{host_error, lock};
+
+/// A checkpoint gets a further thread, and a further shard, for this many expected bytes.
+const BYTES_PER_THREAD: u64 = 512 << 20;
+/// Maximum number of threads that upload a checkpoint. Each manages about 1 GB/s.
+const THREADS_MAX: u64 = 16;
+/// Number of consecutive bytes that one thread uploads. They mostly belong to one shard.
+const TASK_BYTES: u64 = 2 << 20;
+
+/// Some of the pages that [`PageWriter::send_from`] uploads.
+pub(super) struct Batch {
+    pub(super) pages: RangeSet,
+    /// The size in bytes of all pages at lower addresses.
+    pub(super) offset: u64,
+}
+
+/// Pages with their concatenated contents.
+pub(super) type Contents = (RangeSet, Vec<u8>);
 
 /// The connection to the page servers, with the knowledge of what they already store.
 pub(super) struct PageWriter {
@@ -19,6 +38,8 @@ pub(super) struct PageWriter {
     pub(super) map: PageMap,
     /// The addresses of the latest checkpoint. The next one zeros those that it no longer has.
     stored_pages: RangeSet,
+    /// Number of threads that upload the checkpoint in progress.
+    threads: u64,
 }
 
 impl PageWriter {
@@ -28,6 +49,7 @@ impl PageWriter {
             store,
             map: PageMap::default(),
             stored_pages: RangeSet::default(),
+            threads: 1,
         }
     }
 
@@ -35,6 +57,48 @@ impl PageWriter {
     pub(super) fn on_restore(&mut self, map: PageMap, stored_pages: RangeSet) {
         self.map = map;
         self.stored_pages = stored_pages;
+    }
+
+    /// Begins a checkpoint of about `expected_bytes`, to which this many `stations` contribute. One
+    /// that is in progress starts again without its pages.
+    pub(super) fn begin(&mut self, stations: usize, expected_bytes: u64) -> CheckpointTicket {
+        let cores = std::thread::available_parallelism().map_or(1, |it| it.get() as u64);
+        let own_bytes = expected_bytes / stations as u64;
+        self.threads = (own_bytes / BYTES_PER_THREAD).clamp(1, cores.min(THREADS_MAX));
+        self.store.begin(stations as u16, self.threads as u16)
+    }
+
+    /// Returns the number of threads that upload the checkpoint in progress.
+    pub(super) fn threads(&self) -> u64 {
+        self.threads
+    }
+
+    /// Like [`send`](Self::send), but gets the contents of `pages` from `read`, which may omit some
+    /// pages of a batch. In a large checkpoint, several threads read, hash and send concurrently.
+    pub(super) fn send_from(
+        &mut self,
+        pages: &RangeSet,
+        read: impl Fn(Batch) -> Result<Contents, CheckpointError> + Sync,
+    ) -> Uploaded {
+        let (capacity, hasher) = (self.store.capacity(), self.map.digests.hasher());
+        let map = Mutex::new(&mut self.map);
+        self.store.with_sender(|sender| {
+            for_each_batch(pages, sender.threads(), |batch| {
+                let (pages, bytes) = read(batch)?;
+                let digests = hasher.digests(&bytes);
+                let extents = lock(&map).changed_extents_by_digest(
+                    &pages,
+                    bytes.into(),
+                    &digests,
+                    capacity,
+                )?;
+                let changed_bytes = extents.iter().map(|(_, bytes)| bytes.len() as u64).sum();
+                match sender.send(extents).map_err(host_error)? {
+                    true => Ok(changed_bytes),
+                    false => Err(CheckpointError::NotStored),
+                }
+            })
+        })
     }
 
     /// Uploads those `pages` whose contents have changed, and returns their size in bytes. `bytes`
@@ -113,4 +177,42 @@ impl PageWriter {
     pub(super) fn is_map_full(&self) -> bool {
         self.map.is_full(self.store.capacity())
     }
+}
+
+/// Calls `upload` for all batches of `pages`, on up to this many `threads` including the calling
+/// one, and returns the sum of the results. All threads stop soon after an error.
+fn for_each_batch(
+    pages: &RangeSet,
+    threads: usize,
+    upload: impl Fn(Batch) -> Uploaded + Sync,
+) -> Uploaded {
+    let tasks = pages.chunks(TASK_BYTES);
+    let threads = threads.min(tasks.len());
+    let remaining = Mutex::new(Some((0..).step_by(TASK_BYTES as usize).zip(tasks)));
+    let next_task = || lock(&remaining).as_mut()?.next();
+    let work = || -> Uploaded {
+        let mut sent_bytes = 0;
+        while let Some((start, task)) = next_task() {
+            let offsets = (start..).step_by(BATCH_BYTES as usize);
+            for (offset, pages) in offsets.zip(task.chunks(BATCH_BYTES)) {
+                let sent = upload(Batch { pages, offset });
+                sent_bytes += sent.inspect_err(|_| *lock(&remaining) = None)?;
+            }
+        }
+        Ok(sent_bytes)
+    };
+    std::thread::scope(|scope| {
+        // This thread works too, so it needs no other that fails to start.
+        let spawn = |_| {
+            let builder = std::thread::Builder::new().name("plurix-upload".to_owned());
+            builder.spawn_scoped(scope, work).ok()
+        };
+        let others = Vec::from_iter((1..threads).filter_map(spawn));
+        let own = work();
+        let others = others.into_iter().map(|thread| {
+            let result = thread.join();
+            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        std::iter::once(own).chain(others).sum()
+    })
 }

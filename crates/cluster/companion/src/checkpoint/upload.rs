@@ -17,7 +17,7 @@
 //!   kill. `last_upload` derives limits and estimates from it and from the previous checkpoint.
 //! - Sets of pages are sets of addresses, so their `len` is in bytes.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use plurix::checkpoint::{CheckpointTicket, MemoryBudget};
@@ -29,9 +29,11 @@ use tracing::debug;
 use super::last_upload::FORK_BYTES_MIN;
 use super::node_shards::RemotePages;
 use super::page_copies::{Buffered, Snapshots};
+use super::page_writer::Batch;
 use super::state::State;
-use super::{BATCH_BYTES, Checkpointer, Uploaded};
+use super::{Checkpointer, Uploaded};
 use crate::error::CheckpointError;
+use crate::lock;
 use crate::process_stats::JobMemory;
 
 /// Fewer dirty bytes than this are copied during the pause without trying to reduce them.
@@ -90,9 +92,14 @@ impl Checkpointer {
     /// To keep the program's pause short, modified pages are uploaded before it (*pre-copy*), or
     /// are only copied during it, and uploaded afterwards. `expected_stations` is the number of
     /// stations on which the program's threads have last run. Each uploads the pages it caches.
-    pub(super) fn upload(&mut self, expected_stations: usize) -> Result<Upload, CheckpointError> {
+    /// `expected_bytes` estimates the size of the checkpoint.
+    pub(super) fn upload(
+        &mut self,
+        expected_stations: usize,
+        expected_bytes: u64,
+    ) -> Result<Upload, CheckpointError> {
         // 1. While the program runs, do as much as possible to shorten the pause.
-        let mut ticket = self.writer.store.begin(expected_stations as u16);
+        let mut ticket = self.writer.begin(expected_stations, expected_bytes);
         let start = Instant::now();
         let precopied = self.survey_files_and_precopy(expected_stations)?;
         let mapping_flags = self.read_mapping_flags()?;
@@ -108,7 +115,7 @@ impl Checkpointer {
         let stations = pages_by_node.len().max(1);
         if stations != expected_stations {
             // The threads have moved meanwhile, but the checkpoint expects one upload per station.
-            ticket = self.begin_again(stations);
+            ticket = self.begin_again(stations, expected_bytes);
         }
         let (index, snapshots, to_copy) =
             self.snapshot_dirty_pages(ticket, &pages_by_node, buffer_limit)?;
@@ -169,8 +176,8 @@ impl Checkpointer {
 
     /// Begins the checkpoint in progress again, because the number of `stations` that run the
     /// program has changed. That discards the pre-copied pages, so they must be uploaded again.
-    fn begin_again(&mut self, stations: usize) -> CheckpointTicket {
-        let ticket = self.writer.store.begin(stations as u16);
+    fn begin_again(&mut self, stations: usize, expected_bytes: u64) -> CheckpointTicket {
+        let ticket = self.writer.begin(stations, expected_bytes);
         let precopied = std::mem::take(&mut self.uncommitted);
         self.include_in_next_checkpoint(&precopied);
         ticket
@@ -314,18 +321,21 @@ impl Checkpointer {
     /// checkpoint's pause need not copy them. Skips the pages that the program has written again
     /// since they were found, because those must be copied later anyway. Returns the bytes sent.
     fn precopy_round(&mut self, dirty: &RangeSet) -> Uploaded {
-        let mut sent_bytes = 0;
-        let mut copied = RangeSet::default();
-        for batch in dirty.chunks(BATCH_BYTES) {
-            let pages = self.tracker()?.without_written(&batch);
+        let tracker = self.tracker.as_ref().ok_or(Error::Gone)?;
+        let copied = Mutex::new(Vec::new());
+        let sent_bytes = self.writer.send_from(dirty, |batch| {
+            let pages = tracker.without_written(&batch.pages);
             let mut bytes = vec![0; pages.len() as usize];
-            let unreadable = self.tracker()?.read(&pages, &mut bytes)?;
-            sent_bytes += self.writer.send(&pages, bytes.into())?;
+            let unreadable = tracker.read(&pages, &mut bytes)?;
             // Pages that could not be read stay dirty, so that they are read again.
-            copied.extend(pages.difference(&unreadable).iter());
-        }
+            lock(&copied).extend(pages.difference(&unreadable).iter());
+            Ok((pages, bytes))
+        })?;
+        let mut copied = std::mem::take(&mut *lock(&copied));
+        // A `RangeSet` is built fastest from ascending ranges.
+        copied.sort_unstable_by_key(|range| range.start);
         // If the program has written a page since the scan, the next scan makes it dirty again.
-        self.tracker()?.mark_clean(&copied);
+        self.tracker()?.mark_clean(&copied.into_iter().collect());
         Ok(sent_bytes)
     }
 
@@ -352,13 +362,12 @@ impl Checkpointer {
 
     /// Uploads `pages` directly from the paused program.
     fn send_while_paused(&mut self, pages: &RangeSet) -> Uploaded {
-        let mut sent_bytes = 0;
-        for batch in pages.chunks(BATCH_BYTES) {
-            let mut bytes = vec![0; batch.len() as usize];
-            self.tracker()?.read(&batch, &mut bytes)?;
-            sent_bytes += self.writer.send(&batch, bytes.into())?;
-        }
-        Ok(sent_bytes)
+        let tracker = self.tracker.as_ref().ok_or(Error::Gone)?;
+        self.writer.send_from(pages, |Batch { pages, .. }| {
+            let mut bytes = vec![0; pages.len() as usize];
+            tracker.read(&pages, &mut bytes)?;
+            Ok((pages, bytes))
+        })
     }
 
     /// Verifies that the program is still paused, and resumes it unless the checkpoint is blocking.

@@ -198,6 +198,24 @@ fn unknown_shard_is_retained_while_a_heap_checkpoint_of_an_earlier_term_exists()
 }
 
 #[test]
+fn shards_are_copied_only_after_their_restore() {
+    let mut fixture = Fixture::on_hosts(&[0, 1, 2]);
+    fixture.commit_pages(1, 0, 4);
+    fixture.pass(3, &[0, 1, 2]);
+    fixture.pass(3, &[1, 2]);
+    assert_eq!(fixture.report(2).copy.len(), 1);
+
+    // Loading four pages should take 32 µs, and a second request does not prolong that.
+    let (team, checkpoint) = (TEAM, fixture.latest().expect("a checkpoint exists").number);
+    for _ in 0..2 {
+        fixture.ask(TeamCheckpointRequest::Locate { team, checkpoint });
+        assert_eq!(fixture.report(2).copy, []);
+        fixture.server.advance(Span(20_000));
+    }
+    assert_eq!(fixture.report(2).copy.len(), 1);
+}
+
+#[test]
 fn shards_of_a_failed_draining_or_corrupt_store_are_copied() {
     type Fault = fn(&mut Fixture);
     let corrupt: Fault = |fixture| {

@@ -1,6 +1,7 @@
 //! When teams and unmodified executables take checkpoints: by a policy, and on request.
 
 mod budget;
+mod parallel;
 pub(crate) mod request;
 mod store;
 
@@ -16,6 +17,8 @@ use crate::session::HANDSHAKE_TIMEOUT;
 use crate::station::Station;
 #[doc(hidden)]
 pub use budget::MemoryBudget;
+#[doc(hidden)]
+pub use parallel::PageSender;
 pub use request::request_checkpoint;
 #[doc(hidden)]
 pub use request::{latest_final_request, request_final_checkpoint};

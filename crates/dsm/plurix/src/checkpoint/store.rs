@@ -15,7 +15,7 @@ use plurix_checkpoint::{
 use plurix_protocol::team::{BarrierKind, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::introspection::{CheckpointTiming, ProgramStats, TeamHealth, Transfer};
-use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
+use plurix_wire::message::peer::Pages;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, TeamId};
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ use crate::transaction::Transaction;
 /// paused meanwhile. The timeout doubles each time, so that a slow disk still gets checkpoints.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+/// Interval at which a waiting store drives the connections of its helpers.
+const HELPER_PERIOD: Duration = Duration::from_millis(2);
 
 /// Consecutive pages with their contents, which are empty if the pages are zero.
 pub type Extent = (Range<u32>, Bytes);
@@ -59,6 +61,8 @@ pub struct CheckpointStore {
     count: u64,
     ordinal: u32,
     upload: Option<Upload>,
+    /// The stores for this station's [further shards](super::parallel) of the upload.
+    pub(super) helpers: Vec<Self>,
     loaded: Vec<Extent>,
     /// Pages that the next checkpoint should include, so that old shards can be deleted.
     rewrite: Vec<Range<u32>>,
@@ -77,7 +81,7 @@ fn to_range(range: PageRange) -> Range<u32> {
     range.first.0..range.end() as u32
 }
 
-fn to_pages(range: &Range<u32>) -> PageRange {
+pub(super) fn to_pages(range: &Range<u32>) -> PageRange {
     PageRange::new(PageNumber(range.start), range.end - range.start)
 }
 
@@ -113,9 +117,14 @@ impl CheckpointStore {
     fn new(station: &Station, id: u64) -> Result<(Self, CheckpointConnector)> {
         let connector = station.checkpoint_connector(TeamId(id));
         let connector = connector.or_corrupt("route")?;
+        let capacity = u32::try_from(station.heap_bytes() / PAGE_BYTES as u64).unwrap_or(u32::MAX);
+        Ok((Self::with_connector(&connector, capacity)?, connector))
+    }
+
+    fn with_connector(connector: &CheckpointConnector, capacity: u32) -> Result<Self> {
         let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
         let failure_timeout = Duration::from_nanos(connector.session.failure_timeout().0);
-        let store = Self {
+        Ok(Self {
             client: ConnectedClient::new(connector.clone(), mailbox.clone()),
             mailbox,
             chain: CheckpointChain::default(),
@@ -123,17 +132,17 @@ impl CheckpointStore {
             stall_timeout: failure_timeout.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX),
             session: SessionWatch::default(),
             scheduler: Scheduler::new(None),
-            capacity: u32::try_from(station.heap_bytes() / PAGE_BYTES as u64).unwrap_or(u32::MAX),
+            capacity,
             count: 0,
             ordinal: 0,
             upload: None,
+            helpers: Vec::new(),
             loaded: Vec::new(),
             rewrite: Vec::new(),
             program: ProgramStats::default(),
             outlook: None,
             lost_time: Duration::ZERO,
-        };
-        Ok((store, connector))
+        })
     }
 
     /// Deletes all checkpoints of team `id`.
@@ -245,12 +254,14 @@ impl CheckpointStore {
         self.report(|it| it.transfer.iter_mut().for_each(|it| it.bytes += bytes));
     }
 
-    /// Starts a checkpoint that has this many `shards`, of which this station uploads the first.
-    /// They must contain the pages that have changed since the last committed checkpoint, or all
-    /// pages if the previous one was abandoned. No page may be in two shards.
+    /// Starts a checkpoint to which this many `stations` contribute, this one first. It uploads its
+    /// own pages with up to this many `threads`.
+    ///
+    /// Together, the stations must add the pages that have changed since the last committed
+    /// checkpoint, or all pages if the previous one was abandoned. No two may add the same page.
     ///
     /// A checkpoint that is in progress starts again without its pages.
-    pub fn begin(&mut self, shards: u16) -> CheckpointTicket {
+    pub fn begin(&mut self, stations: u16, threads: u16) -> CheckpointTicket {
         let base = match (&self.upload, self.chain.barrier_kind(self.count + 1, true)) {
             (Some(upload), _) => upload.barrier.base,
             (None, BarrierKind::Checkpoint(base)) => base,
@@ -258,12 +269,19 @@ impl CheckpointStore {
         };
         self.ordinal += 1;
         let (epoch, ordinal) = (self.chain.epoch(), self.ordinal);
+        // Without the resources for a helper, the upload is only slower.
+        let new_helper = |_| Self::with_connector(self.client.connector(), self.capacity).ok();
+        self.helpers = Vec::from_iter((1..threads).filter_map(new_helper));
         let ticket = CheckpointTicket {
             epoch,
             barrier: CheckpointBarrier { ordinal, base },
-            shards,
+            shards: stations + self.helpers.len() as u16,
         };
         self.begin_shard(ticket, 0);
+        for (index, helper) in (stations..).zip(&mut self.helpers) {
+            helper.stall_timeout = self.stall_timeout;
+            helper.begin_shard(ticket, index);
+        }
         self.program.transfer = Some(Transfer {
             expected_bytes: self.outlook.map_or(0, |it| it.0) * PAGE_BYTES as u64,
             ..Transfer::default()
@@ -285,6 +303,12 @@ impl CheckpointStore {
     /// Completes this station's shard. Returns `false` if the checkpoint has been abandoned.
     /// Otherwise, the rest of the shard is sent while the store [idles](Self::idle).
     pub fn end_shard(&mut self) -> Result<bool> {
+        for helper in &mut self.helpers {
+            if !helper.end_shard()? {
+                self.abandon();
+                return Ok(false);
+            }
+        }
         self.send_batch(Vec::new(), true)
     }
 
@@ -294,19 +318,16 @@ impl CheckpointStore {
         self.report_transferred(pages);
     }
 
-    /// Adds pages to the checkpoint, replacing any earlier version. Returns `false` if the
-    /// checkpoint has been abandoned.
-    pub fn send(&mut self, extents: Vec<Extent>) -> Result<bool> {
-        if extents.is_empty() {
-            // The connections need their heartbeats while the caller finds no changed pages.
+    pub(super) fn is_uploading(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Adds `batch` to the shard of this store, and not to those of its helpers. Returns `false` if
+    /// the checkpoint has been abandoned.
+    pub(super) fn send_to_own_shard(&mut self, batch: Vec<Pages>) -> Result<bool> {
+        if batch.is_empty() {
             self.idle(Duration::ZERO, &[])?;
             return Ok(self.upload.is_some());
-        }
-        let mut batch = Vec::new();
-        for (range, bytes) in extents {
-            let range = to_pages(&range);
-            let pages = Pages { range, bytes };
-            batch.extend(range.chunks(SERVED_PAGES_MAX).map(|it| pages.slice(it)));
         }
         self.send_batch(batch, false)
     }
@@ -321,7 +342,6 @@ impl CheckpointStore {
         if self.upload.is_none() {
             return Ok(false);
         }
-        self.add_uploaded(batch.iter().map(|it| u64::from(it.range.count)).sum());
         self.client.machine.on_collected(Some((batch, is_last)));
         self.handle_events().map(|()| true)
     }
@@ -340,8 +360,11 @@ impl CheckpointStore {
     ///
     /// Returns `false` if the checkpoint has been abandoned already.
     pub fn withdraw(&mut self) -> bool {
-        let is_in_progress = self.upload.is_some();
-        self.chain.withdraw();
+        let is_in_progress =
+            self.upload.is_some() && self.helpers.iter().all(|it| it.upload.is_some());
+        if is_in_progress {
+            self.chain.withdraw();
+        }
         self.abandon();
         is_in_progress
     }
@@ -359,6 +382,9 @@ impl CheckpointStore {
         let Some(upload) = self.upload.take_if(|it| it.barrier == barrier) else {
             return;
         };
+        for helper in std::mem::take(&mut self.helpers) {
+            self.stall_timeout = self.stall_timeout.max(helper.stall_timeout);
+        }
         self.chain.finish(barrier, commit);
         self.scheduler.end(&upload.attempt, commit.is_some());
         if commit.is_some() {
@@ -380,7 +406,11 @@ impl CheckpointStore {
         loop {
             // This only resets the wake-up for a new connection, because no jobs are posted.
             self.mailbox.take();
-            let pause = self.client.advance().unwrap_or(CHECK_PERIOD);
+            let mut pause = self.client.advance().unwrap_or(CHECK_PERIOD);
+            for helper in &mut self.helpers {
+                helper.idle(Duration::ZERO, &[])?;
+                pause = pause.min(HELPER_PERIOD);
+            }
             self.handle_events()?;
             let remaining = timeout.saturating_sub(start.elapsed());
             if is_done(self)

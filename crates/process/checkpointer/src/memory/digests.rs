@@ -44,22 +44,53 @@ fn position(address: u64) -> (u64, usize) {
     (address / BLOCK_BYTES, index as usize)
 }
 
+/// The hash of a page's contents.
+#[derive(Debug, Clone, Copy)]
+pub struct Digest(NonZeroU128);
+
+/// Computes the digests for one set of [`Digests`], on any thread.
+#[derive(Debug, Clone, Copy)]
+pub struct PageHasher {
+    key: u64,
+}
+
+impl PageHasher {
+    fn digest(self, page: &[u8]) -> Digest {
+        // Zero marks an unknown page in a `Block`.
+        let hash = NonZeroU128::new(XxHash3_128::oneshot_with_seed(self.key, page));
+        Digest(hash.unwrap_or(NonZeroU128::MIN))
+    }
+
+    /// Returns the digest of each of the concatenated `pages`.
+    #[must_use]
+    pub fn digests(self, pages: &[u8]) -> Vec<Digest> {
+        let pages = pages.chunks(PAGE_BYTES as usize);
+        pages.map(|page| self.digest(page)).collect()
+    }
+}
+
 impl Digests {
-    fn digest(&self, page: &[u8]) -> Option<NonZeroU128> {
-        // The result is never `None`, which marks an unknown page in a `Block`.
-        NonZeroU128::new(XxHash3_128::oneshot_with_seed(self.key, page).max(1))
+    /// Returns the hasher whose results this set accepts.
+    #[must_use]
+    pub fn hasher(&self) -> PageHasher {
+        PageHasher { key: self.key }
     }
 
     /// Returns whether the page at `address` is known to have the contents `page`.
     pub(super) fn matches(&self, address: u64, page: &[u8]) -> bool {
         let (block, index) = position(address);
-        (self.blocks.get(&block)).is_some_and(|it| it[index] == self.digest(page))
+        (self.blocks.get(&block)).is_some_and(|it| it[index] == Some(self.hasher().digest(page).0))
     }
 
     /// Records the contents of the page at `address`. Returns whether they are new.
     pub fn update(&mut self, address: u64, page: &[u8]) -> bool {
+        self.insert(address, self.hasher().digest(page))
+    }
+
+    /// Like [`update`](Self::update), with the `digest` of the contents.
+    pub fn insert(&mut self, address: u64, digest: Digest) -> bool {
         let (block, index) = position(address);
-        let digest = self.digest(page);
+        let digest = Some(digest.0);
         let block = self.blocks.entry(block).or_insert_with(empty_block);
         std::mem::replace(&mut block[index], digest) != digest
     }

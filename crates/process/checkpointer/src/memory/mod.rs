@@ -55,7 +55,7 @@ use crate::arch::ADDRESS_BITS;
 use crate::error::{Context as _, Result};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, Tracee};
-pub use digests::Digests;
+pub use digests::{Digest, Digests, PageHasher};
 pub use fork_snapshot::Snapshot;
 pub(crate) use fork_snapshot::SnapshotForks;
 pub use lazy_loader::Loader;

@@ -380,6 +380,7 @@ pub(crate) fn start_idle(
         ptrace::resume(pid, 0).context(ACTION)?;
     }
     let main = Tracee::main(pid);
+    ptrace::probe_syscall_info(pid);
     super::process::store_execve_result(main)?;
     events.ensure_stub(main)?;
     Ok(main)

@@ -57,7 +57,7 @@ impl TeamCheckpoints {
 
     /// Lists the shards from which a team that resumed from `checkpoint` loads its pages.
     pub(super) fn locate(
-        &self,
+        &mut self,
         now: Time,
         team: TeamId,
         checkpoint: CommitNumber,
@@ -67,6 +67,7 @@ impl TeamCheckpoints {
         if newest < checkpoint {
             return TeamCheckpointResponse::Fatal(TeamCheckpointError::BaseMismatch(newest));
         }
+        self.stores.on_restore(now, team, self.catalog.shards(team));
         let locate = |live: &LiveShard| LocatedShard {
             shard: live.shard,
             ranges: live.ranges.clone(),

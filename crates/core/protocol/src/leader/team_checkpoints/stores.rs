@@ -17,7 +17,7 @@ use plurix_wire::message::shards::{
 use plurix_wire::message::{ShardStatus, StoreStatus};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::{LiveShard, page_count};
-use plurix_wire::{HostId, Rank};
+use plurix_wire::{HostId, Rank, TeamId};
 
 use super::catalog::Catalog;
 use crate::leader::Settings;
@@ -30,6 +30,8 @@ const TIMEOUTS_UNTIL_REPORTED: u64 = 2;
 const TIMEOUTS_UNTIL_LOST: u64 = 3;
 /// Number of times per failure timeout that the copy orders are recomputed.
 const PLANS_PER_TIMEOUT: u64 = 8;
+/// The expected time to restore one page, which amounts to about 500 MB/s.
+const RESTORE_TIME_PER_PAGE: Span = Span(8_000);
 
 /// The stores that have reported recently.
 #[derive(Debug, Clone, Default)]
@@ -46,6 +48,8 @@ pub(super) struct Stores {
     missing: BTreeSet<StoreAddress>,
     /// Stores that have departed since `settled_at` last passed.
     departed: BTreeSet<StoreAddress>,
+    /// The teams that are restoring a checkpoint, each with the time at which that should end.
+    restores: BTreeMap<TeamId, Time>,
 }
 
 #[derive(Debug, Clone)]
@@ -264,8 +268,18 @@ impl Stores {
         }
     }
 
+    /// Records that `team` starts to load `shards`. Copying them meanwhile would take the disks and
+    /// the network from a program that is waiting, so that is postponed for the expected duration.
+    pub(super) fn on_restore(&mut self, now: Time, team: TeamId, shards: &[LiveShard]) {
+        let pages: u64 = shards.iter().map(|live| page_count(&live.ranges)).sum();
+        self.restores.retain(|_, end| now < *end);
+        let end = now + Span(RESTORE_TIME_PER_PAGE.0 * pages);
+        // Further stations, and repeated requests, do not prolong the delay.
+        self.restores.entry(team).or_insert(end);
+    }
+
     /// Returns the shards that the store at `address` must copy. There are none while a missing
-    /// store may still return.
+    /// store may still return, and none of a team that is restoring its checkpoint.
     pub(super) fn copy_orders(
         &mut self,
         now: Time,
@@ -297,6 +311,10 @@ impl Stores {
         let is_due = |CopyOrder { shard, .. }: &&CopyOrder| {
             let store = self.known.get(address);
             store.is_some_and(|store| !store.shards.contains(shard))
+                && self
+                    .restores
+                    .get(&shard.id.team)
+                    .is_none_or(|end| now >= *end)
                 && (catalog.shards(shard.id.team).iter()).any(|live| live.shard == *shard)
         };
         let orders = self.orders.get(address).into_iter().flatten();
