@@ -107,7 +107,9 @@ fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
     let untracked = format!("{} userfaultfd", tools.0.join("without"));
     concurrently(["", &untracked], |prefix| {
         let sandbox = Sandbox::with_program("rewriter.c", "");
-        let start = || sandbox.start(&format!("{LOG}; exec {prefix} {RUN} ../rewriter 32 1"));
+        // A store that misses the timeout on a busy disk makes the next checkpoint a full one.
+        let command = format!("{LOG}; exec {prefix} {RUN} --failure-timeout 30s ../rewriter 32 1");
+        let start = || sandbox.start(&command);
         for generation in 0..3 {
             let mut run = start();
             run.wait_for_log(if generation == 0 { "point 1" } else { RESTORED });
