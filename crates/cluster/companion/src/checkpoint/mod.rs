@@ -17,6 +17,7 @@
 mod last_upload;
 mod lost_time;
 mod memory_throttle;
+mod node_loads;
 mod node_shards;
 mod obstacle_warnings;
 mod page_copies;

@@ -31,6 +31,7 @@ use plurix_checkpointer::{Digests, Error, PAGE_BYTES, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
 use super::Uploaded;
+use super::node_loads::NodeLoader;
 use super::page_map::{Assignment, PageMap};
 use super::page_writer::PageWriter;
 use crate::error::CheckpointError;
@@ -39,7 +40,7 @@ use crate::host_error;
 use crate::tracer_thread::TracerThread;
 use crate::waker::Waker;
 
-const MESSAGE: Format = Format::new("shard upload message", 1);
+pub(super) const MESSAGE: Format = Format::new("shard upload message", 1);
 /// Number of bytes of pages whose digests are sent in one message.
 const ASSIGNMENT_BYTES: u64 = 64 << 20;
 /// Number of sent bytes after which an uploader reports its progress.
@@ -225,10 +226,18 @@ fn delegate_shard(
     Ok(orders)
 }
 
+/// A message from a node's event loop to its upload thread.
+enum Command {
+    /// An event of the snapshot with this number.
+    Upload(u64, UploadEvent),
+    /// An encoded order for the [`NodeLoader`].
+    Load(Vec<u8>),
+}
+
 /// A node's handle to the thread that uploads its shards. Each event and each request comes with
 /// the number of its snapshot.
 pub(crate) struct ShardUploader {
-    events: Sender<(u64, UploadEvent)>,
+    events: Sender<Command>,
     thread_waker: Arc<Waker>,
     requests: Receiver<(u64, UploadRequest)>,
     event_loop_waker: Arc<Waker>,
@@ -254,6 +263,7 @@ impl ShardUploader {
             // No snapshot yet. The first event starts one.
             snapshot_number: 0,
             shard: None,
+            loader: NodeLoader::default(),
         };
         let waker = Arc::clone(&uploader.thread_waker);
         spawn("plurix-upload", move || thread.run(&event_receiver, &waker))?;
@@ -264,7 +274,12 @@ impl ShardUploader {
 impl Uploader for ShardUploader {
     fn submit(&self, number: u64, event: UploadEvent) {
         // The thread ends only with the process.
-        let _ = self.events.send((number, event));
+        let _ = self.events.send(Command::Upload(number, event));
+        self.thread_waker.wake();
+    }
+
+    fn load(&self, order: Vec<u8>) {
+        let _ = self.events.send(Command::Load(order));
         self.thread_waker.wake();
     }
 
@@ -290,6 +305,7 @@ struct UploadThread {
     /// The number of the latest snapshot, and its shard until that has ended.
     snapshot_number: u64,
     shard: Option<Shard>,
+    loader: NodeLoader,
 }
 
 /// The shard that a node is uploading.
@@ -345,7 +361,7 @@ impl Shard {
 impl UploadThread {
     /// The body of the upload thread. Serves the connections to the page servers until `waker`
     /// announces `events`, and then handles those. Returns only with an error.
-    fn run(&mut self, events: &Receiver<(u64, UploadEvent)>, waker: &Waker) -> Result<()> {
+    fn run(&mut self, events: &Receiver<Command>, waker: &Waker) -> Result<()> {
         loop {
             self.store
                 .idle(Duration::MAX, &[waker.as_fd()])
@@ -353,8 +369,16 @@ impl UploadThread {
             // Reset before draining, so that an event that arrives meanwhile wakes the thread
             // again.
             waker.reset();
-            for (snapshot_number, event) in events.try_iter() {
-                self.handle(snapshot_number, event)?;
+            for command in events.try_iter() {
+                match command {
+                    Command::Upload(snapshot_number, event) => {
+                        self.handle(snapshot_number, event)?
+                    }
+                    Command::Load(order) => {
+                        let loaded = self.loader.load(&self.store, &order)?;
+                        self.request(loaded);
+                    }
+                }
             }
         }
     }

@@ -114,6 +114,20 @@ impl CheckpointStore {
         Self::new(station, id).map(|it| it.0)
     }
 
+    /// Creates a store with connections of its own that only loads pages, from the `checkpoint`
+    /// that another station has [resumed from](Self::restored_from).
+    pub fn for_loads(&self, checkpoint: u64) -> Result<Self> {
+        let mut store = Self::with_connector(self.client.connector(), self.capacity)?;
+        store.chain.restore(CommitNumber(checkpoint));
+        Ok(store)
+    }
+
+    /// Returns the commit number of the checkpoint from which pages are loaded.
+    #[must_use]
+    pub fn restored_from(&self) -> u64 {
+        self.chain.restored_from().0
+    }
+
     fn new(station: &Station, id: u64) -> Result<(Self, CheckpointConnector)> {
         let connector = station.checkpoint_connector(TeamId(id));
         let connector = connector.or_corrupt("route")?;
@@ -249,7 +263,8 @@ impl CheckpointStore {
         });
     }
 
-    fn report_transferred(&mut self, pages: u64) {
+    /// Counts `pages` as progress of the upload or the restore, in the cluster's status.
+    pub fn report_transferred(&mut self, pages: u64) {
         let bytes = pages * PAGE_BYTES as u64;
         self.report(|it| it.transfer.iter_mut().for_each(|it| it.bytes += bytes));
     }

@@ -104,6 +104,8 @@ pub(super) enum ToNode {
     ReportEvery(Micros),
     /// Asks for [`ToHome::Profile`].
     GetProfile,
+    /// Orders the node to read pages from the checkpoint. It answers with [`ToHome::Loaded`].
+    Load(Vec<u8>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -140,6 +142,8 @@ pub(super) enum ToHome {
     /// The connection to another node has failed.
     Unreachable(String),
     Profile(Vec<PageProfile>),
+    /// The pages of the oldest [`ToNode::Load`] are ready for their transfer.
+    Loaded(Vec<u8>),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

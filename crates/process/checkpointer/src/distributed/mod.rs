@@ -31,6 +31,7 @@ mod affinity;
 mod handshake;
 mod home;
 mod layout;
+mod loaded_pages;
 mod mesh;
 mod message;
 mod node;
@@ -50,7 +51,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{Context as _, Result};
 pub use handshake::{Link, Offer};
-pub use home::{Home, HomeOptions, UploadProgress};
+pub use home::{DelegatingSource, Home, HomeOptions, UploadProgress};
 pub(crate) use home::{RemotePages, Unloaded};
 pub use mesh::Connect;
 pub use node::{RECORDING_VARIABLE, Record};

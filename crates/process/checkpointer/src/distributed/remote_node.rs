@@ -9,12 +9,14 @@
 
 use std::os::fd::BorrowedFd;
 
+use bytes::Bytes;
 use plurix_coherence::{Contents, Micros};
 use plurix_net::Connection;
 use rustix::event::{PollFd, PollFlags};
 
 use super::affinity::Cpus;
 use super::handshake::{Handshake, accept_offer, lost};
+use super::loaded_pages::LoadedPages;
 use super::mesh::{Connect, Mesh};
 use super::message::{ToHome, ToNode};
 use super::node::{Node, Shadow};
@@ -23,10 +25,15 @@ use crate::Namespaces;
 use crate::error::Result;
 use crate::tracer::Events;
 
-/// Uploads the pages of a node's snapshots to the checkpoint stores, in the background.
+/// Uploads the pages of a node's snapshots to the checkpoint stores, in the background. It also
+/// reads the node's pages during a restore.
 pub trait Uploader {
     /// Passes on an event of the snapshot with this number. A higher number ends that snapshot.
     fn submit(&self, number: u64, event: UploadEvent);
+
+    /// Starts to read the pages of an [order](super::DelegatingSource::delegate). The result is an
+    /// [`UploadRequest::Loaded`].
+    fn load(&self, order: Vec<u8>);
 
     /// Returns the next request, with the number of its snapshot.
     fn poll(&self) -> Option<(u64, UploadRequest)>;
@@ -59,6 +66,13 @@ pub enum UploadRequest {
         report: Vec<u8>,
         /// Whether it is the last one for the snapshot.
         is_last: bool,
+    },
+    /// Pages that have been [read](Uploader::load) from a checkpoint. They belong to no snapshot.
+    Loaded {
+        /// The address of each page in the process, with its contents.
+        pages: Vec<(u64, Bytes)>,
+        /// The encoded [report](super::DelegatingSource::on_loaded) for the home.
+        report: Vec<u8>,
     },
 }
 
@@ -98,6 +112,7 @@ pub fn serve(
         mesh: Mesh::new(home),
         connect,
         uploader,
+        loaded: LoadedPages::default(),
     };
     loop {
         let deadline = remote.advance()?;
@@ -112,6 +127,7 @@ struct Remote<'a> {
     mesh: Mesh,
     connect: Connect<'a>,
     uploader: &'a dyn Uploader,
+    loaded: LoadedPages,
 }
 
 impl Remote<'_> {
@@ -200,9 +216,14 @@ impl Remote<'_> {
 
     /// Handles a message from another host. The node's state machine does no I/O, so the parts that
     /// concern the checkpoint uploader or the connections to other nodes (`mesh`) are done here.
-    /// The node then gets every message but `Upload`.
-    fn on_message(&mut self, message: ToNode) -> Result<()> {
+    /// The node then gets every message but `Upload` and `Load`.
+    fn on_message(&mut self, mut message: ToNode) -> Result<()> {
+        self.loaded.complete(&mut message)?;
         match message {
+            ToNode::Load(order) => {
+                self.uploader.load(order);
+                return Ok(());
+            }
             ToNode::Upload(number, order) => {
                 // `order` is an encoded instruction from the home, which only the uploader reads.
                 self.uploader.submit(number, UploadEvent::Order(order));
@@ -238,6 +259,10 @@ impl Remote<'_> {
             }
             // The snapshot has ended meanwhile, so there are no more pages.
             UploadRequest::Pages => Ok(()),
+            UploadRequest::Loaded { pages, report } => {
+                self.loaded.extend(pages);
+                self.mesh.queue(ToHome::Loaded(report))
+            }
             UploadRequest::Report { report, is_last } => {
                 // If the node still has pages after the last report, the upload has failed. Discard
                 // them, or the threads could wait forever for room in the snapshot's buffer.

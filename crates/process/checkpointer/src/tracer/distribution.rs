@@ -3,9 +3,10 @@
 
 use super::{Host, ProcessTree};
 use crate::RangeSet;
-use crate::distributed::{Contents, Home, Link, Profile, RemotePages, UploadProgress};
+use crate::distributed::{
+    Contents, DelegatingSource, Home, Link, Profile, RemotePages, UploadProgress,
+};
 use crate::error::{Error, Result};
-use crate::memory::PageSource;
 use crate::sys::Pid;
 
 impl ProcessTree {
@@ -69,12 +70,12 @@ impl ProcessTree {
     pub fn load_on_nodes(
         &mut self,
         host: &mut dyn Host,
-        source: &mut dyn PageSource,
+        source: &mut dyn DelegatingSource,
     ) -> Result<()> {
         let Some(unloaded) = self.unloaded.take() else {
             return Ok(());
         };
-        match self.with_home(|home, tree| home.load_through_process(tree, host, source, unloaded)) {
+        match self.with_home(|home, tree| home.load_on_nodes(tree, host, source, unloaded)) {
             // A program that cannot be distributed normally keeps running on this host. This one
             // does not fit here, so the error becomes fatal.
             Err(Error::Unsupported(reason)) => Err(Error::Incompatible(format!(

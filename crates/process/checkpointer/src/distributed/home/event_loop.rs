@@ -381,6 +381,7 @@ impl Home {
                     self.snapshot.on_upload_ended(snapshot);
                 }
             }
+            ToHome::Loaded(report) => self.load_reports.push((node, report)),
             ToHome::Mapped => self.peers.on_mapped(),
             ToHome::Call(tid, call) => self.on_delegated_call(tid, Delegation::new(*call)),
             ToHome::Gather(action) => self.request_gather_for_action(action),

@@ -45,7 +45,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use plurix_coherence::{Cache, Micros, Outcome, Waiter};
+use plurix_coherence::{Cache, Micros, NodeId, Outcome, Waiter};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::node::Node;
@@ -57,6 +57,7 @@ use crate::tracer::{Events, Host, ProcessTree, Tracee};
 use crate::{CpuFeatures, Image};
 use delegated_call::Calls;
 use deputy::Deputies;
+pub use large_restore::DelegatingSource;
 pub(crate) use large_restore::Unloaded;
 use memory::Memory;
 use monitor::Monitor;
@@ -160,6 +161,8 @@ pub struct Home {
     memory: Memory,
     cache: Cache,
     snapshot: Snapshot,
+    /// The unread reports of the nodes that load pages during a restore.
+    load_reports: Vec<(NodeId, Vec<u8>)>,
 
     schedule: Schedule,
     spin_search: SpinSearch,
@@ -209,6 +212,7 @@ impl Home {
             memory: Memory::default(),
             cache: Cache::default(),
             snapshot: Snapshot::default(),
+            load_reports: Vec::new(),
             schedule: Schedule::default(),
             spin_search: SpinSearch::default(),
             monitor: Monitor::new(),

@@ -94,8 +94,8 @@ impl Node {
                 self.cache.end_snapshot();
                 self.snapshot = None;
             }
-            // The node's event loop has already passed this message to the uploader.
-            ToNode::Upload(..) => {}
+            // The node's event loop has already passed these messages to the uploader.
+            ToNode::Upload(..) | ToNode::Load(_) => {}
 
             // OpenMP's primary thread moves, so the cache must stop predicting its page transfers.
             ToNode::Unlearn => self.cache.unlearn_phase(),
