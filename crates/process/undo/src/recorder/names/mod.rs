@@ -29,8 +29,9 @@ use crate::log::change_set::{ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
 use crate::{Caller, Entry, Error, FileId, Location, Result, Stat, procfs};
 
-/// Listing a directory of this size takes about as long as a sync.
-const LISTED_BYTES_PER_SYNC: u64 = 32 << 10;
+/// Listing a directory of this size costs about as much as a sync. That includes the space in the
+/// log, about 3 KiB, which must stay in proportion to the job's changes in a large directory.
+const LISTED_BYTES_PER_SYNC: u64 = 8 << 10;
 /// Maximum number of names in one record.
 const NAMES_MAX: usize = 4096;
 
