@@ -207,14 +207,10 @@ impl PageMap {
     /// Records the `contents` of the pages at `addresses`, which a restore has loaded. Empty
     /// `contents` stand for zeros.
     pub(super) fn update_digests(&mut self, addresses: Range<u64>, contents: &[u8]) {
-        const ZERO_PAGE: &[u8] = &[0; PAGE_BYTES as usize];
-        let mut pages = contents.chunks(PAGE_BYTES as usize);
         // The checkpoint's own metadata has no digests.
-        for address in
-            (addresses.start..addresses.end.min(MAP_ADDRESS)).step_by(PAGE_BYTES as usize)
-        {
-            self.digests
-                .update(address, pages.next().unwrap_or(ZERO_PAGE));
+        if addresses.start < MAP_ADDRESS {
+            let digests = self.digests.hasher().digests_at(addresses, contents);
+            self.digests.extend(digests);
         }
     }
 

@@ -12,15 +12,16 @@
 
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use plurix::checkpoint::CheckpointStore;
 use plurix::envelope::Format;
-use plurix_checkpointer::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
+use plurix_checkpointer::{Error, Loader, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::Serialize;
 
 use super::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
-use crate::{CompanionError, host_error};
+use crate::{CompanionError, host_error, lock};
 
 /// The format of the page map and of the state, which includes the image and the inventory. Raise
 /// the version when any of their types changes.
@@ -35,7 +36,23 @@ pub(crate) struct Source<'a> {
     pub(crate) map: &'a mut PageMap,
 }
 
+/// A [`Source`] that leaves the digests of its pages to the caller.
+struct Unhashed<'a, 'b>(&'a mut Source<'b>);
+
 impl Source<'_> {
+    /// Runs the `loader` of a restored program. Its threads compute the digests, so that the one
+    /// that receives the pages never has to read them.
+    pub(super) fn load_with(&mut self, loader: &mut Loader) -> Result<()> {
+        let hasher = self.map.digests.hasher();
+        let loaded = Mutex::new(self.map.digests.split_off(&RangeSet::default()));
+        loader.run(&mut Unhashed(self), &|addresses, contents| {
+            let digests = hasher.digests_at(addresses, contents);
+            lock(&loaded).extend(digests);
+        })?;
+        self.map.digests.merge(std::mem::take(&mut lock(&loaded)));
+        Ok(())
+    }
+
     /// Reads a value that [`encode`] has produced.
     pub(crate) fn decode<T: serde::de::DeserializeOwned>(&mut self, address: u64) -> Result<T> {
         let mut bytes = self.read(address..address + PAGE_BYTES)?;
@@ -83,18 +100,30 @@ impl PageSource for Source<'_> {
     /// readable. Returns the pages that have arrived, with their addresses, and records their
     /// digests in the page map.
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        let pages = Unhashed(self).receive(wake)?;
+        // With these digests, the next checkpoint can skip the pages that do not change.
+        for (addresses, contents) in &pages {
+            self.map.update_digests(addresses.clone(), contents);
+        }
+        Ok(pages)
+    }
+}
+
+impl PageSource for Unhashed<'_, '_> {
+    fn request(&mut self, range: Range<u64>) -> Result<()> {
+        self.0.request(range)
+    }
+
+    fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        let Source { store, map } = self.0;
         let mut pages = Vec::new();
-        for (numbers, mut bytes) in self.store.receive(wake).map_err(host_error)? {
-            for (part, addresses) in self.map.addresses_of(numbers) {
+        for (numbers, mut bytes) in store.receive(wake).map_err(host_error)? {
+            for (part, addresses) in map.addresses_of(numbers) {
                 // The contents of zero pages are empty.
                 let length = bytes.len().min(part.len() * PAGE_BYTES as usize);
                 let contents = bytes.split_to(length);
                 pages.extend(addresses.map(|addresses| (addresses, contents)));
             }
-        }
-        // With these digests, the next checkpoint can skip the pages that do not change.
-        for (addresses, contents) in &pages {
-            self.map.update_digests(addresses.clone(), contents);
         }
         Ok(pages)
     }

@@ -117,7 +117,7 @@ impl CheckpointThread {
     pub(crate) fn load_pages(&mut self, loader: &mut Loader) -> Result<()> {
         let PageWriter { store, map, .. } = &mut self.checkpointer.writer;
         let start = Instant::now();
-        loader.run(&mut Source { store, map })?;
+        Source { store, map }.load_with(loader)?;
         debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "all pages are loaded");
         // Wait for one iteration of the tracer's loop.
         self.checkpointer.tracer.call(|_, _| Ok(()))

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroU128;
+use std::ops::Range;
 
 use plurix_coherence::{BLOCK_BYTES, Pages};
 use serde::{Deserialize, Serialize};
@@ -66,6 +67,27 @@ impl PageHasher {
     pub fn digests(self, pages: &[u8]) -> Vec<Digest> {
         let pages = pages.chunks(PAGE_BYTES as usize);
         pages.map(|page| self.digest(page)).collect()
+    }
+
+    /// Returns the address and the digest of each page at `addresses`. Empty `contents` stand for
+    /// zeros.
+    #[must_use]
+    pub fn digests_at(self, addresses: Range<u64>, contents: &[u8]) -> Vec<(u64, Digest)> {
+        let addresses = addresses.step_by(PAGE_BYTES as usize);
+        if contents.is_empty() {
+            let zeros = self.digest(&[0; PAGE_BYTES as usize]);
+            addresses.map(|address| (address, zeros)).collect()
+        } else {
+            addresses.zip(self.digests(contents)).collect()
+        }
+    }
+}
+
+impl Extend<(u64, Digest)> for Digests {
+    fn extend<I: IntoIterator<Item = (u64, Digest)>>(&mut self, pages: I) {
+        for (address, digest) in pages {
+            self.insert(address, digest);
+        }
     }
 }
 

@@ -31,6 +31,8 @@ const ACTION: &str = "load the program's memory";
 
 /// Ranges of pages with their contents, which are empty for zeros.
 type Pages = Vec<(Range<u64>, Bytes)>;
+/// Is called with the addresses and the contents of installed pages, on the installing thread.
+type OnInstalled<'a> = &'a (dyn Fn(Range<u64>, &[u8]) + Sync);
 
 /// Fetches all `pages` of a checkpoint from `source`, and passes each range to `write` as it
 /// arrives. An empty byte slice stands for a range of zeros.
@@ -93,12 +95,16 @@ impl Loader {
     }
 
     /// Loads the remaining memory of a restored, running job from `source`, and returns when all of
-    /// it is present.
+    /// it is present. Several threads install the pages, and pass each range to `on_installed`.
     ///
     /// Afterwards, the caller must wake [`ProcessTree::run`](crate::ProcessTree::run), which
     /// resumes the threads that waited for the end of loading. After an error the memory is
     /// incomplete, so the caller must exit instead of letting the program continue.
-    pub fn run(&mut self, source: &mut dyn PageSource) -> Result<()> {
+    pub fn run(
+        &mut self,
+        source: &mut dyn PageSource,
+        on_installed: OnInstalled<'_>,
+    ) -> Result<()> {
         let memory = Arc::clone(&self.memory);
         // Without a buffer, the channel accepts pages only while an installer is idle.
         let (sender, receiver) = sync_channel(0);
@@ -108,11 +114,11 @@ impl Loader {
             // This thread installs pages too, so it needs no other that fails to start.
             let spawn = |_| {
                 let builder = std::thread::Builder::new().name("plurix-install".to_owned());
-                let run = || install_received(&memory, &receiver);
+                let run = || install_received(&memory, &receiver, on_installed);
                 builder.spawn_scoped(scope, run).ok()
             };
             let installers = Vec::from_iter((0..cores.min(INSTALLERS_MAX)).filter_map(spawn));
-            self.fetch_all(source, sender)?;
+            self.fetch_all(source, sender, on_installed)?;
             installers.into_iter().try_for_each(|installer| {
                 let result = installer.join();
                 let result = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -136,6 +142,7 @@ impl Loader {
         &mut self,
         source: &mut dyn PageSource,
         installers: SyncSender<Pages>,
+        on_installed: OnInstalled<'_>,
     ) -> Result<()> {
         loop {
             for range in self.memory.take_awaited().context(ACTION)? {
@@ -158,7 +165,7 @@ impl Loader {
             if let Err(TrySendError::Full(pages) | TrySendError::Disconnected(pages)) =
                 installers.try_send(pages)
             {
-                self.memory.install(&pages).context(ACTION)?;
+                install(&self.memory, pages, on_installed).context(ACTION)?;
             }
         }
     }
@@ -205,13 +212,25 @@ impl Loader {
 }
 
 /// The body of an installer thread: installs the pages from `receiver` until its sender is dropped.
-fn install_received(memory: &LazyMemory, receiver: &Mutex<Receiver<Pages>>) -> io::Result<()> {
+fn install_received(
+    memory: &LazyMemory,
+    receiver: &Mutex<Receiver<Pages>>,
+    on_installed: OnInstalled<'_>,
+) -> io::Result<()> {
     loop {
         // The lock must be released before the installation, so that another thread can receive.
         let received = sys::lock(receiver).recv();
         match received {
-            Ok(pages) => memory.install(&pages)?,
+            Ok(pages) => install(memory, pages, on_installed)?,
             Err(_) => return Ok(()),
         }
     }
+}
+
+fn install(memory: &LazyMemory, pages: Pages, on_installed: OnInstalled<'_>) -> io::Result<()> {
+    memory.install(&pages)?;
+    for (range, contents) in pages {
+        on_installed(range, &contents);
+    }
+    Ok(())
 }

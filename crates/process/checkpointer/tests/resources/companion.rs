@@ -65,7 +65,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         }
     };
     if let Some(mut loader) = loader {
-        thread::spawn(move || match loader.run(&mut pages) {
+        thread::spawn(move || match loader.run(&mut pages, &|_, _| {}) {
             Ok(()) => (&wake).write_all(b"."),
             Err(error) => exit(1, &error.to_string()),
         });
