@@ -28,7 +28,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("store", "sys wire"),
     ("backup", "sys wire store server"),
     ("net", "sys wire net"),
-    ("checkpoint", "wire protocol net"),
+    // `checkpoint` needs `store` to read the shard files of a store on its own host.
+    ("checkpoint", "wire protocol net store"),
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire prefetch"),
     ("undo", "sys wire"),
@@ -36,7 +37,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("derive", ""),
     (
         "plurix",
-        "sys wire derive protocol memory net server checkpoint",
+        "sys wire derive prefetch protocol memory net server checkpoint",
     ),
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
