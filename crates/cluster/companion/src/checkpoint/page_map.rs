@@ -160,7 +160,7 @@ impl PageMap {
         self.changed_extents_by_digest(pages, bytes, &digests, capacity)
     }
 
-    /// Like [`changed_extents`](Self::changed_extents), given the `digests` of the pages in `bytes`.
+    /// Like [`changed_extents`](Self::changed_extents), given the `digests` of these pages.
     pub(super) fn changed_extents_by_digest(
         &mut self,
         pages: &RangeSet,
