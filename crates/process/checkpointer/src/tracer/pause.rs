@@ -301,7 +301,9 @@ impl ProcessTree {
             if let Some(since) = state.vfork_child_since
                 && since.elapsed() >= VFORK_TIMEOUT
             {
-                return unsupported("shares its address space with another process");
+                return unsupported(
+                    "shares its address space with another process, as after vfork",
+                );
             }
             // The tracer could not prepare the process after its latest `execve`.
             if let Some(reason) = &state.unprepared_reason {
