@@ -38,7 +38,7 @@ use plurix_checkpointer::{
     Error, Files, Host, Image, MappingFlags, PAGE_BYTES, PageIndex, ProcessTree, RangeSet, Result,
     Tracker, Unsynced,
 };
-use plurix_jobs::unmodified::{UnmodifiedState, tag};
+use plurix_jobs::unmodified::{Journal, UnmodifiedState, tag};
 use plurix_undo::Recorder;
 use tracing::debug;
 
@@ -63,6 +63,8 @@ const BATCH_BYTES: u64 = 256 << 10;
 const TEMPORARY_OUTPUT_BYTES: u64 = 64 << 20;
 /// The same limit for a resumable job, which prints its output again if its file is truncated.
 const RESUMABLE_OUTPUT_BYTES: u64 = 256 << 20;
+/// Minimum size of the removed undo records whose memory is worth releasing.
+const RELEASED_LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// Before a checkpoint of this size, a trial capture finds out whether it would be refused.
 const TRIAL_BYTES_MIN: u64 = 256 << 20;
@@ -425,7 +427,25 @@ impl Checkpointer {
         let heap = &self.shared.heap;
         heap.trim(|job| &mut job.undo, positions.undo)?;
         heap.trim(|job| &mut job.input, positions.input)?;
-        self.trim_output_if_large(&job, positions.output)
+        self.trim_output_if_large(&job, positions.output)?;
+        self.release_memory_if_log_has_shrunk(&job.undo, positions.undo);
+        Ok(())
+    }
+
+    /// Releases the memory of the entries of the undo `log` before `position`, which have just been
+    /// removed, if the log is unlikely to reuse it soon. That happens after a burst of changes to
+    /// files, and when a fallback is dropped.
+    fn release_memory_if_log_has_shrunk(&self, log: &Journal, position: u64) {
+        let removed_bytes = position.saturating_sub(log.start);
+        let remaining_bytes = log.end.saturating_sub(position);
+        if removed_bytes < RELEASED_LOG_BYTES_MIN.max(4 * remaining_bytes) {
+            return;
+        }
+        if let Err(error) = self.shared.heap.station().discard_free_memory() {
+            // The memory is still free for reuse.
+            debug!(target: "plurix::jobs", %error, "cannot release the heap's free memory");
+        }
+        plurix::release_freed_memory();
     }
 
     /// Deletes the backups that only the undo log before `undo_position` needs.

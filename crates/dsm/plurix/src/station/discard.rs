@@ -12,6 +12,7 @@ use plurix_wire::message::{IncarnationTag, PageRange, ToLeader, ToStation};
 use plurix_wire::{PAGE_BYTES, PageNumber, TeamId};
 
 use crate::error::{ErrorKind, Result};
+use crate::heap::dirty_free_blocks;
 use crate::ptr::Ptr;
 use crate::session::HANDSHAKE_TIMEOUT;
 use crate::station::Station;
@@ -52,6 +53,20 @@ impl Station {
         let count = ((offset + bytes) / page_bytes).saturating_sub(first);
         let range = PageRange::new(PageNumber(first as u32), count as u32);
         self.discard_range(None, range, is_owned)
+    }
+
+    /// Makes the page servers release the memory and disk space of the heap's large free blocks.
+    /// Freed memory otherwise stays allocated there until it is reused. Call this after freeing
+    /// many small blocks. Other stations may allocate concurrently.
+    ///
+    /// # Errors
+    /// As [`discard`](Self::discard).
+    pub fn discard_free_memory(&mut self) -> Result<()> {
+        for block in self.transaction(|tx| dirty_free_blocks(tx))? {
+            // The page server leaves a page alone if it was written after this check.
+            self.discard_range(None, block.dirty, |tx| block.is_free(tx))?;
+        }
+        Ok(())
     }
 
     /// Like [`discard`](Self::discard). The page server first forgets the checkpoint of `team`, and

@@ -6,6 +6,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod durability;
+mod free_memory;
 mod guarantees;
 mod incarnations;
 mod outbox;
