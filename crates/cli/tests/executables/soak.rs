@@ -30,7 +30,7 @@ fn own_processes(run: &Run<'_>) -> Vec<Pid> {
         executable.is_ok_and(|it| it == *run.sandbox.0.join("plurix"))
     };
     // The test's own queries are not part of the job.
-    let is_job = |pid: &Pid| !proc_file(*pid, "cmdline").contains("--json");
+    let is_job = |pid: &Pid| !proc_file(*pid, "cmdline").contains("cluster");
     all_processes().filter(is_own).filter(is_job).collect()
 }
 
