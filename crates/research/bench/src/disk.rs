@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use plurix_apps::bank::SplitMix64;
 use rustix::fs::{Advice, OFlags, fadvise};
 
@@ -71,16 +71,24 @@ pub(crate) fn time_direct_read(directory: &Path) -> Result<(u64, f64)> {
     Ok((bytes, started.elapsed().as_secs_f64()))
 }
 
-/// Returns the time in seconds to read the first `bytes` of the file at `path` with direct I/O,
-/// into memory that has not been touched. `bytes` must be a multiple of [`ALIGNMENT`].
-pub(crate) fn time_read_into_memory(path: &Path, bytes: u64) -> Result<f64> {
+/// Returns the time in seconds to read the first `bytes` of the files at `paths` with direct I/O,
+/// into memory that has not been touched. `bytes` must be a multiple of [`CHUNK_BYTES`].
+pub(crate) fn time_read_into_memory(paths: &[PathBuf], bytes: u64) -> Result<f64> {
     let started = Instant::now();
     let mut memory = vec![0; bytes as usize + ALIGNMENT];
     let begin = memory.as_ptr().align_offset(ALIGNMENT);
-    let mut file = open_direct(OpenOptions::new().read(true), path)?;
-    for chunk in memory[begin..][..bytes as usize].chunks_mut(CHUNK_BYTES) {
-        file.read_exact(chunk)?;
+    let mut chunks = memory[begin..][..bytes as usize].chunks_mut(CHUNK_BYTES);
+    for path in paths {
+        if chunks.len() == 0 {
+            break;
+        }
+        let mut file = open_direct(OpenOptions::new().read(true), path)?;
+        let whole_chunks = file.metadata()?.len() as usize / CHUNK_BYTES;
+        for chunk in chunks.by_ref().take(whole_chunks) {
+            file.read_exact(chunk)?;
+        }
     }
+    ensure!(chunks.len() == 0, "the files have fewer than {bytes} bytes");
     Ok(started.elapsed().as_secs_f64())
 }
 

@@ -1,6 +1,7 @@
 //! How checkpoints and resumes scale with a job's history, memory and processes. `resume.c`
 //! documents the workload.
 
+use std::cmp::Reverse;
 use std::fs;
 use std::process::Command;
 
@@ -101,10 +102,11 @@ impl Job {
 
     /// Returns the milliseconds to read `bytes` of the first checkpoint into fresh memory.
     fn read_natively(&self, bytes: u64) -> Result<f64> {
-        let shards = list_files(&self.workload.directory.path().join("job/shards"))?;
+        let mut shards = list_files(&self.workload.directory.path().join("job/shards"))?;
         let size = |path: &std::path::PathBuf| path.metadata().map_or(0, |it| it.len());
-        let largest = shards.into_iter().max_by_key(size).context("no shard")?;
-        Ok(disk::time_read_into_memory(&largest, bytes)? * 1e3)
+        // The first checkpoint has the largest shards, one for each thread that has uploaded it.
+        shards.sort_by_key(|path| Reverse(size(path)));
+        Ok(disk::time_read_into_memory(&shards, bytes)? * 1e3)
     }
 }
 
