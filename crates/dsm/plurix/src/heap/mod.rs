@@ -26,7 +26,7 @@ mod alloc;
 mod buddy;
 mod check;
 mod dirty_range;
-mod free_blocks;
+mod free_ranges;
 mod inspect;
 pub(crate) mod layout;
 mod reachability;
@@ -39,7 +39,7 @@ mod zero_fill;
 
 pub use check::HeapReport;
 pub(crate) use check::check;
-pub(crate) use free_blocks::dirty_free_blocks;
+pub(crate) use free_ranges::dirty_free_ranges;
 pub use inspect::{AddressInfo, PageSpan, PageUse};
 pub(crate) use inspect::{locate, page_map};
 pub use roots::Root;

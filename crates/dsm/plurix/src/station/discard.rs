@@ -12,7 +12,7 @@ use plurix_wire::message::{IncarnationTag, PageRange, ToLeader, ToStation};
 use plurix_wire::{PAGE_BYTES, PageNumber, TeamId};
 
 use crate::error::{ErrorKind, Result};
-use crate::heap::dirty_free_blocks;
+use crate::heap::dirty_free_ranges;
 use crate::ptr::Ptr;
 use crate::session::HANDSHAKE_TIMEOUT;
 use crate::station::Station;
@@ -55,16 +55,16 @@ impl Station {
         self.discard_range(None, range, is_owned)
     }
 
-    /// Makes the page servers release the memory and disk space of the heap's large free blocks.
+    /// Makes the page servers release the memory and disk space of the heap's longest free ranges.
     /// Freed memory otherwise stays allocated there until it is reused. Call this after freeing
     /// many small blocks. Other stations may allocate concurrently.
     ///
     /// # Errors
     /// As [`discard`](Self::discard).
     pub fn discard_free_memory(&mut self) -> Result<()> {
-        for block in self.transaction(|tx| dirty_free_blocks(tx))? {
+        for range in self.transaction(|tx| dirty_free_ranges(tx))? {
             // The page server leaves a page alone if it was written after this check.
-            self.discard_range(None, block.dirty, |tx| block.is_free(tx))?;
+            self.discard_range(None, range.dirty, |tx| range.is_free(tx))?;
         }
         Ok(())
     }

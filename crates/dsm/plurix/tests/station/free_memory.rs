@@ -17,15 +17,17 @@ fn freed_small_blocks_are_discarded_and_allocated_ones_are_kept() {
     let ([station], _) = &mut stations();
     let allocate = |_| run(station, |tx| tx.alloc_slice_from(&[7_u8; 1000]));
     let blocks = Vec::from_iter((0..4000).map(allocate));
-    let (freed, kept) = blocks.split_at(3000);
+    // This leaves gaps of about twelve pages.
+    let kept = Vec::from_iter(blocks.iter().copied().step_by(50));
+    let freed = Vec::from_iter(blocks.chunks(50).flat_map(|it| &it[1..]).copied());
     run(station, |tx| freed.iter().try_for_each(|it| tx.free(*it)));
 
     station.discard_free_memory().unwrap();
 
     assert!(kept.iter().all(|it| is_filled_with(station, *it, 7)));
-    // The allocator retains some pages, and others are in small free blocks.
+    // The allocator retains some pages, and others also have a block that is kept.
     let discarded = freed.iter().filter(|it| is_filled_with(station, **it, 0));
-    assert!(discarded.count() > 2500);
+    assert!(discarded.count() > 3000);
     run(station, |tx| kept.iter().try_for_each(|it| tx.free(*it)));
     assert_no_leak(station);
 }
