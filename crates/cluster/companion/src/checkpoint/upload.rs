@@ -81,7 +81,7 @@ impl Summary {
 /// The dirty pages that no snapshot preserves, after the pause has dealt with them.
 struct Copied {
     buffered: Buffered,
-    /// Number of bytes that were uploaded during the pause, because the buffer had no room.
+    /// Number of bytes that were uploaded during the pause, because the buffer was full.
     sent_bytes: u64,
 }
 

@@ -59,7 +59,7 @@ impl Endpoint {
                 let (cluster, incarnation_id) = (station.cluster(), station.incarnation());
                 Address::Unix(format!("@plurix-team-{cluster}-{incarnation_id}").into())
             }
-            // A socket file beside the page server's is protected by the same directory.
+            // The page server's directory protects this socket file like its own.
             (None, Some(Address::Unix(path))) => {
                 let path = path.with_extension(station.incarnation().to_string());
                 Address::Unix(path).absolute()

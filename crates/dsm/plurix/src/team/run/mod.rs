@@ -203,7 +203,7 @@ impl Station {
                         return Err(TeamError::Finished.into());
                     }
                 }
-                // Leave the cluster, which tells the other stations to continue without this one.
+                // Leave the cluster, so that the other stations continue without this one.
                 Some(TeamError::Excluded { .. }) => {
                     self.leave_handle().leave();
                     return result;

@@ -13,7 +13,7 @@ pub(crate) const SYSCALL_CODE: [u8; SYSCALL_BYTES as usize] = [0x0f, 0x05];
 pub(crate) const SYSCALL_BYTES: u64 = 2;
 /// Number of bytes below the stack pointer that a function may use.
 pub(crate) const RED_ZONE_BYTES: u64 = 128;
-/// The value by which the kernel tells the 64-bit system calls from the 32-bit ones.
+/// The value by which the kernel distinguishes 64-bit from 32-bit system calls.
 pub(crate) const AUDIT_ARCH: u32 = 0xc000_003e;
 /// The value of `orig_rax` outside a system call. The kernel then restarts nothing.
 const NO_SYSCALL: i64 = -1;
