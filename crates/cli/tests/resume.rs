@@ -18,17 +18,17 @@ use crate::team_checkpoints::wait_for_timing;
 
 const JACOBI: &str = "demo jacobi --side 100 --no-verify --json --timeout 3min --iterations";
 
-/// Returns the number of phases that the team at `address` has completed, or 0 if it is not running
-/// on exactly `size` stations.
-fn phases(address: &str, size: usize) -> u64 {
+/// Returns the number of phases that the team at `address` has completed, or `None` if it is not
+/// running on exactly `size` stations. The job may finish, and its page server exit, at any moment.
+fn phases(address: &str, size: usize) -> Option<u64> {
     let mut options = plurix::Options::default();
     options.observer = true;
-    let mut station = plurix::Station::join(&address.parse().unwrap(), options).unwrap();
+    let mut station = plurix::Station::join(&address.parse().unwrap(), options).ok()?;
     let team = station.transaction(|tx| plurix::team::statistics(tx, "jacobi"));
-    let stations = team.unwrap().map_or_else(Vec::new, |team| team.stations);
+    let stations = team.ok()??.stations;
     let samples = stations.iter().map(|it| it.sample.filter(|_| it.is_alive));
     let phases = samples.map(|sample| sample.map_or(0, |it| it.phases - it.first_phase));
-    phases.min().filter(|_| stations.len() == size).unwrap_or(0)
+    phases.min().filter(|_| stations.len() == size)
 }
 
 /// Runs Jacobi on 3, 1, 2 and then 4 stations. Returns `None` if it finished before the last run.
@@ -40,7 +40,7 @@ fn run_in_stages(line: &str) -> Option<Value> {
         let mut run = Member::start(&format!("{line} --stations {stations}"));
         wait_until("progress on all stations", || {
             let is_up = || succeeds(&format!("cluster status --join {address}"));
-            run.has_exited() || (is_up() && phases(&address, stations) > 0)
+            run.has_exited() || (is_up() && phases(&address, stations).is_some_and(|it| it > 0))
         });
         let members = members_of(run.pid());
         if !run.has_exited() {
