@@ -252,6 +252,22 @@ impl Request {
         }
     }
 
+    /// Returns whether this is an `open` call that is known, without any I/O, to neither create nor
+    /// truncate a file, such as a shell's `>>log` or `>/dev/null`. After `false`, only
+    /// [`resolve`](Self::resolve) can tell.
+    pub(crate) fn is_known_to_change_nothing(&self, tracee: Tracee) -> bool {
+        let Self::Open(argument, flags) = *self else {
+            return false;
+        };
+        let resolver = argument.resolver(tracee, None);
+        let path = tracee.read_path(argument.address);
+        let Ok(file) = path.and_then(|path| resolver.open_if_cached(&path)) else {
+            return false;
+        };
+        // The kernel truncates only regular files.
+        flags & O_TRUNC == 0 || Stat::identify(&file).is_ok_and(|it| !it.is_file())
+    }
+
     /// Looks up the files that this request names, and returns the operation for the undo log.
     /// Returns `None` if the call changes no file, or is bound to fail.
     ///
@@ -486,6 +502,35 @@ mod tests {
             let address = how.as_ptr() as u64;
             assert_eq!(decode(SYS_openat, &[3, 100, flags as u64]), expected);
             assert_eq!(decode(SYS_openat2, &[3, 100, address]), expected);
+        }
+    }
+
+    #[test]
+    fn only_an_open_that_keeps_an_existing_file_is_known_to_change_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        std::fs::write(root.join("file"), "").unwrap();
+        std::os::unix::fs::symlink("absent", root.join("link")).unwrap();
+        let tracee = Tracee::main(std::process::id() as sys::Pid);
+        let has_cached_lookups = Resolver::new(tracee.tid, AT_FDCWD, None)
+            .open_if_cached("/dev/null".as_ref())
+            .is_ok();
+        for (name, flags, changes_nothing) in [
+            ("file", O_CREAT | O_APPEND, true),
+            ("/dev/null", O_CREAT | O_TRUNC, true),
+            ("file", O_CREAT | O_TRUNC, false),
+            ("absent", O_CREAT | O_APPEND, false),
+            ("link", O_CREAT | O_APPEND, false),
+        ] {
+            let path = std::ffi::CString::new(root.join(name).to_str().unwrap()).unwrap();
+            let request = Open(
+                PathArgument::at(AT_FDCWD as u64, path.as_ptr() as u64),
+                flags,
+            );
+            // A concurrent mount or rename on this host makes a cached lookup fail.
+            let is_known = (0..100).any(|_| request.is_known_to_change_nothing(tracee));
+            assert!(changes_nothing || !is_known, "{name}");
+            assert!(is_known || !changes_nothing || !has_cached_lookups, "{name}");
         }
     }
 

@@ -32,6 +32,9 @@ const LINKS_MAX: u32 = 40;
 const CACHED_MAX: u64 = 512;
 const PROC_ROOT_INODE: u64 = 1;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+/// Without links, and without a `..` that leaves its starting directory, a path means the same for
+/// this process as for the thread, so the kernel can resolve it in one call.
+const SAME_FOR_ANY_PROCESS: ResolveFlags = ResolveFlags::NO_SYMLINKS.union(ResolveFlags::BENEATH);
 
 /// What a path leads to.
 pub(super) enum Resolved {
@@ -188,6 +191,18 @@ impl<'a> Resolver<'a> {
         sys::open(format!("/proc/{}/root", self.tid), PATH_ONLY)
     }
 
+    /// Returns an `O_PATH` descriptor of the file at `path`, if the kernel can find it in its
+    /// directory cache without following a symbolic link. This never waits for a disk or a file
+    /// server, and always fails before Linux 5.12.
+    pub(super) fn open_if_cached(&self, path: &Path) -> io::Result<File> {
+        let (directory, path) = match path.strip_prefix("/") {
+            Ok(below_root) => (self.open_root()?, below_root),
+            Err(_relative) => (self.open_call_directory()?, path),
+        };
+        let rules = SAME_FOR_ANY_PROCESS | ResolveFlags::CACHED;
+        Ok(openat2(&directory, path, PATH_ONLY, 0.into(), rules)?.into())
+    }
+
     /// Resolves `path` for the traced thread to a directory entry: the open parent directory and
     /// the last name, as `mkdir`, `unlink` and `rename` use it. The entry need not exist, and is
     /// not followed if it is a symbolic link.
@@ -302,11 +317,8 @@ impl<'a> Resolver<'a> {
             (Err(_relative), Base::CallDirectory) => (self.open_call_directory()?, path),
         };
 
-        // Without links, and without a `..` that leaves `directory`, a path means the same for us
-        // as for the thread, so the kernel can resolve it in one call.
-        let rules = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
         if !path.as_os_str().is_empty()
-            && let Ok(file) = openat2(&directory, path, PATH_ONLY, 0.into(), rules)
+            && let Ok(file) = openat2(&directory, path, PATH_ONLY, 0.into(), SAME_FOR_ANY_PROCESS)
         {
             return Ok(file.into());
         }

@@ -63,7 +63,7 @@ impl ProcessTree {
                 }
                 // The next event is likely to come soon, so look again without sleeping.
                 None if self.events.polling.is_active && last_event_at.elapsed() < POLL_WINDOW => {
-                    self.events.polling.yield_core(last_event_at);
+                    self.events.polling.yield_core();
                     false
                 }
                 // The job is quiet, so sleep.

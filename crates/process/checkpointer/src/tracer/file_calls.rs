@@ -85,6 +85,9 @@ impl ProcessTree {
         };
         self.before_changing_path(tracee, &call, &request);
         self.count_stop_for_mailbox(tracee, &call);
+        if request.is_known_to_change_nothing(tracee) {
+            return Ok(Outcome::Proceed);
+        }
 
         let is_in_user_namespace = self.namespaces.is_unprivileged;
         self.record_on_io_thread(tracee, &call, move |recorder, thread| {

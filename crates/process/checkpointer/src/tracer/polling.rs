@@ -6,8 +6,10 @@
 use std::time::{Duration, Instant};
 
 /// Maximum time after an event for which the event loop polls for the next one. It covers the
-/// usual gap between two stops of a program that starts processes or lists directories.
-pub(super) const POLL_WINDOW: Duration = Duration::from_micros(250);
+/// usual gap between two stops of a script, in which a short program is loaded and runs.
+pub(super) const POLL_WINDOW: Duration = Duration::from_micros(750);
+/// Events count as frequent if they are less than this apart.
+const FREQUENT_GAP: Duration = Duration::from_millis(1);
 /// About the time that a sleeping core takes to wake up.
 pub(super) const SPIN: Duration = Duration::from_micros(50);
 /// If yielding takes this long, another thread needs the core. Sleeping then gets it back sooner,
@@ -27,15 +29,16 @@ pub(super) struct Polling {
 impl Polling {
     /// Decides at an event whether to poll for the next one, given the time of the previous one.
     pub(super) fn on_event(&mut self, last_event_at: Instant) {
-        let are_events_frequent = last_event_at.elapsed() < 4 * POLL_WINDOW;
+        let are_events_frequent = last_event_at.elapsed() < FREQUENT_GAP;
         let is_suspended = self.suspended_until.is_some_and(|end| last_event_at < end);
         self.is_active = are_events_frequent && !is_suspended;
     }
 
     /// Yields the core. A slow return means that another thread needs it, which suspends polling.
-    pub(super) fn yield_core(&mut self, last_event_at: Instant) {
+    pub(super) fn yield_core(&mut self) {
+        let start = Instant::now();
         std::thread::yield_now();
-        if last_event_at.elapsed() > TIME_SLICE {
+        if start.elapsed() > TIME_SLICE {
             self.suspended_until = Some(Instant::now() + SPIN_PAUSE);
         }
     }
