@@ -2,6 +2,13 @@
 
 #![allow(unsafe_code)]
 
+use std::time::{Duration, Instant};
+
+/// Minimum time between two releases by [`PeriodicRelease`].
+const RELEASE_PERIOD: Duration = Duration::from_secs(5);
+/// [`PeriodicRelease`] pauses for at least this multiple of the duration of the previous release.
+const RELEASE_PAUSE_FACTOR: u32 = 2000;
+
 /// Allocations up to this size are served from the `malloc` arena instead of a new mapping.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const MMAP_THRESHOLD_BYTES: i32 = 8 << 20;
@@ -31,4 +38,33 @@ pub fn release_freed_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
     // SAFETY: `malloc_trim` takes the allocator's locks and touches only free memory.
     let _ = unsafe { libc::malloc_trim(0) };
+}
+
+/// Calls [`release_freed_memory`] every few seconds, in at most 0.05 % of the time.
+///
+/// A long-running process would otherwise keep the memory of its greatest need forever. A single
+/// release after that peak does not suffice, because short-lived allocations touch the free pages
+/// again.
+#[derive(Debug)]
+pub struct PeriodicRelease {
+    due_at: Instant,
+}
+
+impl Default for PeriodicRelease {
+    fn default() -> Self {
+        Self {
+            due_at: Instant::now() + RELEASE_PERIOD,
+        }
+    }
+}
+
+impl PeriodicRelease {
+    /// Releases the freed memory if that is due.
+    pub fn poll(&mut self) {
+        let start = Instant::now();
+        if start >= self.due_at {
+            release_freed_memory();
+            self.due_at = start + RELEASE_PERIOD.max(RELEASE_PAUSE_FACTOR * start.elapsed());
+        }
+    }
 }

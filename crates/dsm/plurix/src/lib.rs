@@ -96,9 +96,9 @@ pub use plurix_server::{
     ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, StoreServer, TemporaryDir,
     checkpoints,
 };
-pub use plurix_sys::{STOP_REPORT, release_freed_memory, report_stop_signals, retain_freed_memory};
 #[doc(hidden)]
-pub use plurix_sys::{cgroup, private};
+pub use plurix_sys::{PeriodicRelease, cgroup, private};
+pub use plurix_sys::{STOP_REPORT, report_stop_signals, retain_freed_memory};
 #[doc(hidden)]
 pub use plurix_wire::envelope;
 pub use plurix_wire::{

@@ -203,6 +203,7 @@ impl PageServer {
                 }
             }
             self.peers.blocking(|| self.core.tick(now))?;
+            self.memory_release.poll();
             while let Some(it) = (self.shards.take_warning()).or_else(|| self.core.take_warning()) {
                 self.events.emit(ServerEvent::Warning(it));
             }

@@ -233,6 +233,7 @@ pub struct PageServer {
     is_idle: bool,
     /// When the event loop must poll all sockets again.
     epoll_at: Time,
+    memory_release: plurix_sys::PeriodicRelease,
     log_dir: PathBuf,
     events: EventReporter,
     monitor: Monitor,
@@ -353,6 +354,7 @@ impl PageServer {
             spinner: Spinner::new(options.spin, origin).for_server(),
             is_idle: false,
             epoll_at: Time(0),
+            memory_release: plurix_sys::PeriodicRelease::default(),
             log_dir: options.dir.join("log"),
             events: EventReporter::default(),
             monitor: Monitor::new(wakers.status_requested),

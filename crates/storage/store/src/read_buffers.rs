@@ -17,6 +17,9 @@ const BUFFER_BYTES: usize = SERVED_PAGES_MAX as usize * PAGE_BYTES;
 /// Shorter reads get an allocation of their own, so that they do not occupy a whole buffer.
 const POOLED_BYTES_MIN: usize = BUFFER_BYTES / 4;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// Size of one allocation for the pool. It is so large that `malloc` maps it separately, and unmaps
+/// it when the pool is dropped. Only the huge pages that buffers have used occupy memory.
+const ALLOCATION_BYTES: usize = 16 << 20;
 
 type IdleBuffers = Mutex<Vec<BytesMut>>;
 
@@ -41,9 +44,9 @@ impl BufferPool {
         let mut idle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The latest buffer is the most likely to be in the CPU's cache.
         let bytes = idle.pop().unwrap_or_else(|| {
-            let mut rest = allocate_huge_page();
+            let mut rest = allocate_huge_pages();
             while rest.len() > BUFFER_BYTES {
-                idle.push(rest.split_to(BUFFER_BYTES));
+                idle.push(rest.split_off(rest.len() - BUFFER_BYTES));
             }
             rest
         });
@@ -56,12 +59,12 @@ impl BufferPool {
     }
 }
 
-fn allocate_huge_page() -> BytesMut {
-    // The part outside the aligned page is never touched.
-    let memory = large_zeroed_buffer(2 * HUGE_PAGE_BYTES);
+fn allocate_huge_pages() -> BytesMut {
+    // The part outside the aligned pages is never touched.
+    let memory = large_zeroed_buffer(ALLOCATION_BYTES + HUGE_PAGE_BYTES);
     let mut bytes = BytesMut::from(Bytes::from(memory));
     bytes.advance(bytes.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES);
-    bytes.truncate(HUGE_PAGE_BYTES);
+    bytes.truncate(ALLOCATION_BYTES);
     bytes
 }
 

@@ -100,6 +100,7 @@ pub(crate) struct Checkpointer {
     parallelism: f64,
     /// Whether the job is stopped after the checkpoint in progress.
     is_final: bool,
+    memory_release: plurix::PeriodicRelease,
 }
 
 impl Checkpointer {
@@ -131,6 +132,7 @@ impl Checkpointer {
             clocks: None,
             parallelism: 1.0,
             is_final: false,
+            memory_release: plurix::PeriodicRelease::default(),
         };
         if let Some(Checkpoint { map, state }) = latest {
             checkpointer.writer.on_restore(map, state.index.pages);
@@ -429,6 +431,7 @@ impl Checkpointer {
         heap.trim(|job| &mut job.input, positions.input)?;
         self.trim_output_if_large(&job, positions.output)?;
         self.release_memory_if_log_has_shrunk(&job.undo, positions.undo);
+        self.memory_release.poll();
         Ok(())
     }
 
@@ -445,7 +448,6 @@ impl Checkpointer {
             // The memory is still free for reuse.
             debug!(target: "plurix::jobs", %error, "cannot release the heap's free memory");
         }
-        plurix::release_freed_memory();
     }
 
     /// Deletes the backups that only the undo log before `undo_position` needs.

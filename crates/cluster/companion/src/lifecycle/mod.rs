@@ -33,7 +33,7 @@ use crate::{CompanionError, host_error, node_connections};
 /// Time, beyond the failure timeout, for the previous companion to notice its replacement and exit.
 const PREDECESSOR_GRACE: Duration = Duration::from_secs(30);
 /// Size of the companion's cache of heap pages.
-const CACHE_BYTES: u64 = 4 << 20;
+const CACHE_BYTES: u64 = 2 << 20;
 
 /// Runs the companion of the job that the [environment](plurix::team::job::environment) names, and
 /// exits. The process must have only one thread.

@@ -530,7 +530,10 @@ mod tests {
             // A concurrent mount or rename on this host makes a cached lookup fail.
             let is_known = (0..100).any(|_| request.is_known_to_change_nothing(tracee));
             assert!(changes_nothing || !is_known, "{name}");
-            assert!(is_known || !changes_nothing || !has_cached_lookups, "{name}");
+            assert!(
+                is_known || !changes_nothing || !has_cached_lookups,
+                "{name}"
+            );
         }
     }
 

@@ -2,13 +2,11 @@
 //! the file being written, until the old file is unused and can be removed.
 //!
 //! Like the cleaner of a log-structured file system (Rosenblum and Ousterhout 1992), compaction
-//! picks the file with the lowest fraction of live pages. It starts when the chain holds twice as
-//! many pages as the heap, so it never copies more than it frees, or when the chain has too many
-//! files.
+//! picks the file with the lowest fraction of live data. It starts when the chain is twice as large
+//! as its live data, so it never copies more than it frees, or when the chain has too many files.
 //!
-//! A large file that is mostly dead is always compacted: discarded pages remain live as entries
-//! without data, so page counts alone would never free their old contents. Each checkpoint copies a
-//! bounded number of pages, so compacting a large file does not delay it.
+//! Data is measured in bytes, because a discarded page remains live as an entry without contents.
+//! Each checkpoint copies a bounded number of pages, so compacting a large file does not delay it.
 
 use std::sync::RwLock;
 
@@ -25,10 +23,8 @@ use crate::manifest::{CheckpointFileInfo, Manifest};
 
 /// Number of files in a chain of incremental checkpoints at which the smallest ones are merged.
 const FILES_MAX: usize = 32;
-/// Compaction starts when the checkpoint files hold twice the number of live pages plus this many.
-const SLACK_PAGES: u64 = 4096;
-/// A checkpoint file is compacted when its size exceeds four times its live bytes plus this many.
-const SLACK_BYTES: u64 = 16 << 20;
+/// Compaction starts when the checkpoint files have twice the size of their live data plus this.
+const SLACK_BYTES: u64 = 2 << 20;
 /// During one checkpoint, compaction copies at most this many pages plus twice the number of
 /// changed pages. A zero page counts only with its index entry, because discards leave millions.
 const BUDGET_PAGES: usize = 1024;
@@ -70,23 +66,21 @@ pub(super) fn compact(
 
 /// Returns the index in `chain` of the next file to compact, if compaction is due.
 fn pick_victim(chain: &[(&CheckpointFileInfo, LiveData)]) -> Option<usize> {
-    let total_pages: u64 = chain.iter().map(|(file, _)| file.pages).sum();
-    let live_pages: u64 = chain.iter().map(|(_, live)| live.pages).sum();
+    let total_bytes: u64 = chain.iter().map(|(file, _)| file.bytes).sum();
+    let live_bytes: u64 = chain.iter().map(|(_, live)| live.bytes).sum();
     let indices = 0..chain.len();
-    if total_pages > 2 * live_pages + SLACK_PAGES {
-        // Pick the lowest fraction of live pages. Cross-multiply to avoid division.
-        return indices.min_by(|&a, &b| {
-            let ((a, live_a), (b, live_b)) = (chain[a], chain[b]);
-            (live_a.pages * b.pages).cmp(&(live_b.pages * a.pages))
-        });
+    if total_bytes > 2 * live_bytes + SLACK_BYTES {
+        let live_fraction = |index: usize| {
+            let (file, live) = chain[index];
+            live.bytes as f64 / file.bytes as f64
+        };
+        indices.min_by(|&a, &b| live_fraction(a).total_cmp(&live_fraction(b)))
+    } else if chain.len() >= FILES_MAX {
+        // The file being written will be added to the chain.
+        indices.min_by_key(|&index| chain[index].1.pages)
+    } else {
+        None
     }
-    let mut files = chain.iter();
-    let mostly_dead = files.position(|(file, live)| file.bytes > 4 * live.bytes + SLACK_BYTES);
-    // A chain of `FILES_MAX` files is too long, because the file being written will be added to it.
-    if mostly_dead.is_none() && chain.len() >= FILES_MAX {
-        return indices.min_by_key(|&index| chain[index].1.pages);
-    }
-    mostly_dead
 }
 
 /// Returns the live entries of `file`, excluding the pages in `changed`.
@@ -113,7 +107,7 @@ mod tests {
     fn record(id: u32, pages: u64) -> CheckpointFileInfo {
         CheckpointFileInfo {
             id: CheckpointId(id),
-            bytes: 0,
+            bytes: pages * PAGE_BYTES as u64,
             pages,
             checksum: 0,
             is_marked_damaged: false,
@@ -124,12 +118,16 @@ mod tests {
         LiveData { pages, bytes }
     }
 
+    fn uncompressed(pages: u64) -> LiveData {
+        live(pages, pages * PAGE_BYTES as u64)
+    }
+
     #[test]
     fn picks_emptiest_file_once_half_the_chain_is_dead() {
         let records = [record(1, 20_000), record(2, 10_000), record(3, 100)];
-        let chain = |pages: [u64; 3]| [0, 1, 2].map(|i| (&records[i], live(pages[i], 0)));
+        let chain = |pages: [u64; 3]| [0, 1, 2].map(|i| (&records[i], uncompressed(pages[i])));
         assert_eq!(pick_victim(&chain([20_000, 10_000, 100])), None);
-        assert_eq!(pick_victim(&chain([12_000, 1_000, 50])), None);
+        assert_eq!(pick_victim(&chain([14_000, 1_000, 50])), None);
         assert_eq!(pick_victim(&chain([9_000, 1_000, 50])), Some(1));
         assert_eq!(pick_victim(&chain([0, 1_000, 50])), Some(0));
     }
@@ -144,9 +142,21 @@ mod tests {
     }
 
     #[test]
+    fn picks_one_of_many_small_files_whose_pages_were_discarded() {
+        let (old, mut zeros) = (record(1, 250), record(2, 2500));
+        zeros.bytes = 60 << 10;
+        let mut chain = vec![(&old, uncompressed(1)); 10];
+        chain.push((&zeros, live(2500, 50 << 10)));
+        assert_eq!(pick_victim(&chain), Some(0));
+    }
+
+    #[test]
     fn picks_smallest_file_when_chain_is_too_long() {
         let records: Vec<_> = (1..=FILES_MAX as u32).map(|id| record(id, 50)).collect();
-        let mut chain: Vec<_> = records.iter().map(|file| (file, live(50, 0))).collect();
+        let mut chain: Vec<_> = records
+            .iter()
+            .map(|file| (file, uncompressed(50)))
+            .collect();
         chain[8].1.pages = 3;
         assert_eq!(pick_victim(&chain), Some(8));
         assert_eq!(pick_victim(&chain[1..]), None);

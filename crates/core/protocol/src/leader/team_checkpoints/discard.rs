@@ -49,7 +49,6 @@ impl TeamCheckpoints {
             && (pages.iter().any(is_newer)
                 || self.is_writing()
                 || !self.commit_discard(team, &pages, streams, cx));
-        *self.has_discard_ended = !must_retry && done == range.count;
         TeamCheckpointResponse::Discarded {
             pages: if must_retry { 0 } else { done },
             is_logged: !must_retry && self.last_discard <= cx.log.logged(),

@@ -74,8 +74,6 @@ pub(super) struct TeamCheckpoints {
     frame_pool: Unhashed<FramePool>,
     /// The commit of this leader's newest [`discard`](mod@discard).
     last_discard: CommitNumber,
-    /// Whether a discard has reached the end of its range since the last call of `trim_memory`.
-    has_discard_ended: Unhashed<bool>,
     /// The commit that must become durable before checkpoints are acknowledged or shards deleted.
     awaited: CommitNumber,
     /// The acknowledgments that wait until their commits are durable, oldest first.
@@ -286,12 +284,9 @@ impl TeamCheckpoints {
         (pages > 0).then(|| (100 * snooped / pages) as u8)
     }
 
-    /// Frees the pooled frames and returns `true` each time that 16 MiB of pages were discarded,
-    /// and at the end of a range if at least 1 MiB were.
+    /// Frees the pooled frames and returns `true` each time that 16 MiB of pages were discarded.
     pub(super) fn trim_memory(&mut self, pages: &mut PageTable) -> bool {
-        let has_discard_ended = std::mem::take(&mut *self.has_discard_ended);
-        let bytes_min = if has_discard_ended { 1 << 20 } else { 16 << 20 };
-        let is_due = pages.discarded >= bytes_min / PAGE_BYTES as u64;
+        let is_due = pages.discarded >= (16 << 20) / PAGE_BYTES as u64;
         if is_due {
             pages.discarded = 0;
             *self.frame_pool = FramePool::default();
