@@ -146,25 +146,18 @@ impl Checkpointer {
     /// After a restore, makes the next checkpoints retain the restored one as their *fallback*. If
     /// the restore turns out to have damaged the program, the job can return to it. All pages of
     /// the program must be loaded before this call, because it may change the page map.
-    ///
-    /// If there is no usable fallback, makes sure that the page map pins no pages.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored_number {
             // The count of the program's starts identifies the current execution. A later restore
             // uses the fallback if this execution has failed.
             let execution = self.shared.heap.state()?.starts;
-            self.fallback = Fallback::after_restore(
+            self.fallback = Some(Fallback::after_restore(
                 self.fallback,
                 number,
                 self.journal_positions,
                 execution,
                 &mut self.writer.map,
-            );
-        }
-        if self.fallback.is_none() {
-            // The restored checkpoint may have had a fallback that was found unusable on loading.
-            // The page map still pins those pages, and so could not pin new ones. Free them.
-            self.drop_fallback();
+            ));
         }
         Ok(())
     }
@@ -181,8 +174,8 @@ impl Checkpointer {
     /// Lets the next checkpoint free the fallback, with its journal entries and backups.
     fn drop_fallback(&mut self) {
         self.fallback = None;
-        let reverted = self.writer.map.revert();
-        self.include_in_next_checkpoint(&reverted);
+        let discarded = self.writer.map.unpin();
+        self.include_in_next_checkpoint(&discarded);
     }
 
     /// Returns whether the program stays paused while its checkpoint is uploaded.
@@ -348,7 +341,7 @@ impl Checkpointer {
             output,
             positions,
             number: self.writer.store.count() + 1,
-            fallback: self.fallback,
+            fallback: self.fallback.map(Fallback::for_checkpoint),
         })
     }
 

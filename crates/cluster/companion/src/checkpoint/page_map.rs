@@ -3,9 +3,13 @@
 //! Page numbers have 32 bits, so they are assigned to aligned *chunks* of 2 MiB when those are
 //! first used. The first chunks hold the map itself, as a *table*.
 //!
-//! The chunks form the *base* layer. While they are *pinned* for an older checkpoint, the
-//! [fallback](super::restore_fallback), changed pages are stored in a second layer of chunks, the
-//! *overlay*. A chunk's *key* identifies its addresses and its layer.
+//! An address can have a page number in each of two *layers*, the *base* and the *overlay*. A
+//! chunk's *key* identifies its addresses and its layer. While an older checkpoint, the
+//! [fallback](super::restore_fallback), is *pinned*, the first change to a page moves it to its
+//! other layer. The pinned contents stay behind.
+//!
+//! **Invariant**: a page's pinned contents are in its other layer if it has changed since it was
+//! pinned, and otherwise in its current layer. They are never overwritten.
 //!
 //! A *digest* is the hash of a page's contents, by which unchanged pages are recognized.
 //!
@@ -32,8 +36,8 @@ pub(crate) const STATE_ADDRESS: u64 = MAP_ADDRESS + MAP_CHUNKS as u64 * CHUNK_BY
 const BASE: u64 = 0;
 /// Marks the key of a chunk of the overlay.
 const OVERLAY: u64 = 1 << 62;
-/// Maximum number of ranges in the overlay, which are stored in the table.
-const OVERLAY_RANGES_MAX: usize = 100_000;
+/// Maximum number of ranges in the two sets of pages that are stored in the table.
+const RANGES_MAX: usize = 100_000;
 
 /// The address of each chunk of page numbers.
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,8 +45,10 @@ const OVERLAY_RANGES_MAX: usize = 100_000;
 pub(crate) struct PageMap {
     /// The `chunk_key` of each chunk, or `None` for a free chunk.
     keys: Vec<Option<u64>>,
-    /// The addresses of the pages in the overlay, if the other chunks are pinned.
-    overlay: Option<RangeSet>,
+    /// The pages whose current contents are in the overlay.
+    overlay: RangeSet,
+    /// The pages that have changed since a checkpoint was pinned, or `None` if none is.
+    changed: Option<RangeSet>,
     /// The inverse of `keys`.
     #[serde(skip)]
     chunks_by_key: BTreeMap<u64, u32>,
@@ -59,18 +65,20 @@ pub(crate) struct PageMap {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Assignment {
     pub(crate) pages: RangeSet,
-    /// The key of each of their chunks in the base layer, with the chunk's index.
+    /// Those of the pages that must be stored in the overlay.
+    overlay: RangeSet,
+    /// The key of each of their chunks, with the chunk's index.
     chunks: Vec<(u64, u32)>,
     digests: Digests,
 }
 
 /// The stored fields of a [`PageMap`].
-type Table = (Vec<Option<u64>>, Option<RangeSet>);
+type Table = (Vec<Option<u64>>, RangeSet, Option<RangeSet>);
 
 impl From<Table> for PageMap {
     /// Rebuilds a page map from its stored fields. `keys` has the key of each chunk, or `None` for
     /// a free chunk.
-    fn from((keys, overlay): Table) -> Self {
+    fn from((keys, overlay, changed): Table) -> Self {
         let mut chunks_by_key = BTreeMap::new();
         let mut free_chunks = Vec::new();
         for (chunk, key) in (0..).zip(&keys) {
@@ -83,6 +91,7 @@ impl From<Table> for PageMap {
         Self {
             keys,
             overlay,
+            changed,
             chunks_by_key,
             free_chunks,
             numbers_to_zero: Vec::new(),
@@ -94,7 +103,7 @@ impl From<Table> for PageMap {
 impl Default for PageMap {
     fn default() -> Self {
         let table = (MAP_ADDRESS / CHUNK_BYTES..STATE_ADDRESS / CHUNK_BYTES).map(Some);
-        (table.collect(), None).into()
+        (table.collect(), RangeSet::default(), None).into()
     }
 }
 
@@ -116,6 +125,22 @@ fn numbers_in_chunk(chunk: u32, addresses: Range<u64>) -> Range<u32> {
 
 fn is_in_overlay(key: u64) -> bool {
     key & OVERLAY != 0
+}
+
+/// Returns the addresses that are in exactly one of two sets.
+fn symmetric_difference(one: &RangeSet, other: &RangeSet) -> RangeSet {
+    one.difference(other).union(&other.difference(one))
+}
+
+/// Splits `pages` into those in the base and those in the overlay, given all of the `overlay`.
+fn split_by_layer(pages: &RangeSet, overlay: &RangeSet) -> [(RangeSet, u64); 2] {
+    let in_overlay = among(pages, overlay);
+    [(pages.difference(&in_overlay), BASE), (in_overlay, OVERLAY)]
+}
+
+/// Returns the intersection of a `few` ranges with `many`, without visiting all of the latter.
+fn among(few: &RangeSet, many: &RangeSet) -> RangeSet {
+    few.iter().flat_map(|range| many.within(range)).collect()
 }
 
 /// Returns the part of `contents` at `offsets`. Empty contents stand for zeros, and stay empty.
@@ -176,10 +201,15 @@ impl PageMap {
             let part_digests;
             (part_digests, digests) = digests.split_at(part_bytes.len() / PAGE_BYTES as usize);
             let changed = self.record_contents(part.clone(), part_digests);
-            for addresses in changed.iter() {
-                let offsets = addresses.start - part.start..addresses.end - part.start;
-                let contents = slice_contents(&part_bytes, offsets);
-                extents.push((self.assign_numbers(addresses, capacity)?, contents));
+            self.move_off_pinned_contents(&changed);
+            for (pages, layer) in split_by_layer(&changed, &self.overlay) {
+                for addresses in pages.iter() {
+                    let key = chunk_key(addresses.start, layer);
+                    let chunk = self.find_or_allocate_chunk(key, capacity)?;
+                    let offsets = addresses.start - part.start..addresses.end - part.start;
+                    let contents = slice_contents(&part_bytes, offsets);
+                    extents.push((numbers_in_chunk(chunk, addresses), contents));
+                }
             }
         }
         Ok(extents)
@@ -214,23 +244,30 @@ impl PageMap {
         }
     }
 
-    /// Returns the page numbers under which a checkpoint stores new contents of `addresses`, which
-    /// lie within one chunk of page numbers. Allocates the chunk below `capacity` if it is new.
-    ///
-    /// While the base layer is pinned, the numbers come from a chunk of the overlay, and the map
-    /// records that `addresses` are now stored there.
-    fn assign_numbers(&mut self, addresses: Range<u64>, capacity: u32) -> Result<Range<u32>> {
+    /// Returns those of `pages` whose current contents are the pinned ones.
+    fn unchanged_since_pin(&self, pages: &RangeSet) -> RangeSet {
+        match &self.changed {
+            Some(changed) => pages.difference(&among(pages, changed)),
+            None => RangeSet::default(),
+        }
+    }
+
+    /// Prepares `pages` for new contents: moves those that would overwrite their pinned contents to
+    /// their other layer.
+    fn move_off_pinned_contents(&mut self, pages: &RangeSet) {
         // The stored form of this map never moves, because a restore must find it without a map.
-        let is_map_itself = (MAP_ADDRESS..STATE_ADDRESS).contains(&addresses.start);
-        let layer = match &mut self.overlay {
-            Some(overlay) if !is_map_itself => {
-                overlay.insert(addresses.clone());
-                OVERLAY
-            }
-            _ => BASE,
-        };
-        let chunk = self.find_or_allocate_chunk(chunk_key(addresses.start, layer), capacity)?;
-        Ok(numbers_in_chunk(chunk, addresses))
+        let table = RangeSet::from(MAP_ADDRESS..STATE_ADDRESS);
+        let moved = self.unchanged_since_pin(pages).difference(&table);
+        let [(to_overlay, _), (to_base, _)] = split_by_layer(&moved, &self.overlay);
+        for range in to_overlay.iter() {
+            self.overlay.insert(range);
+        }
+        for range in to_base.iter() {
+            self.overlay.remove(range);
+        }
+        if let Some(changed) = &mut self.changed {
+            moved.iter().for_each(|range| changed.insert(range));
+        }
     }
 
     /// Returns the index of the chunk with this `key`. If there is none, allocates one, and fails
@@ -262,20 +299,19 @@ impl PageMap {
     /// page numbers, which are assigned below `capacity` if necessary, and their previous digests.
     /// The digests leave this map until [`merge_delegated`](Self::merge_delegated) returns them.
     pub(crate) fn delegate(&mut self, pages: RangeSet, capacity: u32) -> Result<Assignment> {
-        // While the base layer is pinned, new contents go to the overlay.
-        let layer = if self.overlay.is_some() {
-            OVERLAY
-        } else {
-            BASE
-        };
+        // The pages move only once the other station reports that they have changed.
+        let movable = self.unchanged_since_pin(&pages);
+        let overlay = symmetric_difference(&pages.intersection(&self.overlay), &movable);
 
         let mut chunks = Vec::new();
-        for start in starts_of_touched_chunks(&pages) {
-            let chunk = self.find_or_allocate_chunk(chunk_key(start, layer), capacity)?;
-            // The other station's map has only a base layer.
-            chunks.push((chunk_key(start, BASE), chunk));
+        for (in_layer, layer) in split_by_layer(&pages, &overlay) {
+            for start in starts_of_touched_chunks(&in_layer) {
+                let key = chunk_key(start, layer);
+                chunks.push((key, self.find_or_allocate_chunk(key, capacity)?));
+            }
         }
         Ok(Assignment {
+            overlay,
             chunks,
             digests: self.digests.split_off(&pages),
             pages,
@@ -287,29 +323,23 @@ impl PageMap {
         for (key, chunk) in assignment.chunks {
             self.insert(key, chunk);
         }
+        let other_pages = self.overlay.difference(&assignment.pages);
+        self.overlay = other_pages.union(&assignment.overlay);
         self.digests.merge(assignment.digests);
         assignment.pages
     }
 
     /// Records the `digests` of delegated pages, of which the `changed` ones have been uploaded.
     pub(crate) fn merge_delegated(&mut self, changed: &RangeSet, digests: Digests) {
-        if let Some(overlay) = &mut self.overlay {
-            *overlay = overlay.union(changed);
-        }
+        self.move_off_pinned_contents(changed);
         self.digests.merge(digests);
     }
 
     /// Translates the addresses in `range` to the page numbers under which the checkpoint stores
     /// them, in no particular order. Returns `None` if some address has no page number.
     pub(super) fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
-        // Pages that have changed since the base layer was pinned are in the overlay.
-        let in_overlay = match &self.overlay {
-            Some(overlay) => overlay.within(range.clone()).collect(),
-            None => RangeSet::default(),
-        };
-        let in_base = RangeSet::from(range).difference(&in_overlay);
         let mut numbers = Vec::new();
-        for (pages, layer) in [(in_base, BASE), (in_overlay, OVERLAY)] {
+        for (pages, layer) in split_by_layer(&range.into(), &self.overlay) {
             for part in split_by_chunk(&pages) {
                 let chunk = self.chunks_by_key.get(&chunk_key(part.start, layer))?;
                 numbers.push(numbers_in_chunk(*chunk, part));
@@ -356,29 +386,56 @@ impl PageMap {
         *self.keys.get((number / CHUNK_PAGES) as usize)?
     }
 
-    /// Returns whether page `number` belongs to the fallback, and therefore cannot be rewritten.
-    fn is_pinned(&self, number: u32) -> bool {
-        self.overlay.is_some() && self.key_of(number).is_some_and(|key| !is_in_overlay(key))
+    /// Splits the page `numbers`, which lie within one chunk, by what they store. Returns the
+    /// addresses whose current contents they store without being pinned, and the numbers that store
+    /// neither current nor pinned contents.
+    fn movable_and_unused(&self, numbers: Range<u32>) -> (RangeSet, Vec<Range<u32>>) {
+        let (Some(key), Some(addresses)) = (
+            self.key_of(numbers.start),
+            self.addresses_in_chunk(&numbers),
+        ) else {
+            return (RangeSet::default(), vec![numbers]);
+        };
+        let [(in_base, _), (in_overlay, _)] = split_by_layer(&addresses.into(), &self.overlay);
+        let (current, elsewhere) = if is_in_overlay(key) {
+            (in_overlay, in_base)
+        } else {
+            (in_base, in_overlay)
+        };
+        let movable = current.difference(&self.unchanged_since_pin(&current));
+        let unused = match &self.changed {
+            Some(_) => self.unchanged_since_pin(&elsewhere),
+            None => elsewhere,
+        };
+        let chunk = numbers.start / CHUNK_PAGES;
+        let unused = unused.iter().map(|range| numbers_in_chunk(chunk, range));
+        (movable, unused.collect())
     }
 
-    /// Pins the current pages. Returns `false` instead if older ones are pinned.
-    pub(crate) fn pin(&mut self) -> bool {
-        if self.overlay.is_some() {
-            return false;
-        }
-        self.overlay = Some(RangeSet::default());
-        true
+    /// Pins the current pages, which must be those of the latest checkpoint, instead of any others.
+    pub(crate) fn pin(&mut self) {
+        self.changed = Some(RangeSet::default());
     }
 
-    /// Returns whether the overlay cannot grow, given that page numbers end at `capacity`.
+    /// Returns whether no more pages can change layers, given that page numbers end at `capacity`.
     pub(crate) fn is_full(&self, capacity: u32) -> bool {
+        let sets = self.changed.iter().chain([&self.overlay]);
         self.chunks_by_key.len() >= (capacity / CHUNK_PAGES) as usize
-            || self.overlay.iter().flat_map(RangeSet::iter).count() > OVERLAY_RANGES_MAX
+            || sets.flat_map(RangeSet::iter).count() > RANGES_MAX
     }
 
-    /// Reverts the map to the pinned checkpoint and unpins it, by freeing the overlay, which holds
-    /// all later changes. Returns the addresses that thereby have their older contents again.
-    pub(crate) fn revert(&mut self) -> RangeSet {
+    /// Makes all addresses lead to their pinned contents again, which remain pinned.
+    pub(crate) fn revert(&mut self) {
+        if let Some(changed) = &mut self.changed {
+            self.overlay = symmetric_difference(&self.overlay, changed);
+            self.digests.remove(&std::mem::take(changed));
+        }
+    }
+
+    /// Gives up the pinned contents, and frees the overlay. Returns the addresses whose current
+    /// contents were in it, which the next checkpoint must therefore store again.
+    pub(crate) fn unpin(&mut self) -> RangeSet {
+        self.changed = None;
         // `OVERLAY` is the highest bit of a key, so the overlay's chunks sort last.
         let overlay_chunks = self.chunks_by_key.split_off(&OVERLAY);
         for chunk in overlay_chunks.into_values() {
@@ -389,20 +446,18 @@ impl PageMap {
                 .push(chunk * CHUNK_PAGES..(chunk + 1) * CHUNK_PAGES);
         }
 
-        let reverted = self.overlay.take().unwrap_or_default();
-        // Their digests describe the contents that have just been discarded.
-        self.digests.remove(&reverted);
-        reverted
+        let discarded = std::mem::take(&mut self.overlay);
+        self.digests.remove(&discarded);
+        discarded
     }
 
     /// Yields, for each range of freed page numbers, the extents that overwrite it with zeros.
-    /// Omits the numbers that have been assigned to addresses again.
+    /// Omits the numbers that are in use again.
     pub(super) fn pending_zero_extents(&self) -> impl Iterator<Item = Vec<Extent>> {
         self.numbers_to_zero.iter().map(|freed| {
             let parts = self.addresses_of(freed.clone());
-            let unassigned = parts.filter(|(_, addresses)| addresses.is_none());
-            let zeros = unassigned.map(|(numbers, _)| (numbers, Bytes::new()));
-            zeros.collect::<Vec<Extent>>()
+            let unused = parts.flat_map(|(numbers, _)| self.movable_and_unused(numbers).1);
+            unused.map(|numbers| (numbers, Bytes::new())).collect()
         })
     }
 
@@ -415,21 +470,16 @@ impl PageMap {
     /// old files that hold them. Returns the addresses that use these numbers, which the caller
     /// must include in the next checkpoint. Unused numbers are queued to be zeroed.
     pub(super) fn plan_rewrite(&mut self, mut requested: Vec<Range<u32>>) -> RangeSet {
-        // Split the numbers into parts with contiguous addresses. Unused numbers have `None`.
         requested.sort_by_key(|range| range.start);
-        let mut parts = Vec::new();
-        for numbers in requested {
-            parts.extend(self.addresses_of(numbers));
-        }
+        let parts = requested.into_iter().flat_map(|it| self.addresses_of(it));
+        let parts = Vec::from_iter(parts.map(|(numbers, _)| numbers));
 
         let mut in_use = Vec::new();
-        for (numbers, addresses) in parts {
-            match addresses {
-                // Pinned pages must keep the contents of the older checkpoint, so skip them.
-                Some(_) if self.is_pinned(numbers.start) => {}
-                Some(addresses) => in_use.push(addresses),
-                None => self.numbers_to_zero.push(numbers),
-            }
+        for numbers in parts {
+            // Pinned contents are in neither result, because they must stay where they are.
+            let (movable, unused) = self.movable_and_unused(numbers);
+            in_use.extend(movable.iter());
+            self.numbers_to_zero.extend(unused);
         }
         // A `RangeSet` is built fastest from ascending ranges.
         in_use.sort_by_key(|range| range.start);
@@ -440,10 +490,13 @@ impl PageMap {
     /// unless they are pinned or hold metadata. Also forgets the digests of all other addresses.
     pub(crate) fn free_unused_chunks(&mut self, used_pages: &RangeSet) {
         self.digests.retain(used_pages);
-        let is_base_pinned = self.overlay.is_some();
+        let changed = self.changed.as_ref();
+        let pinned_overlay = changed.map(|it| symmetric_difference(&self.overlay, it));
         self.chunks_by_key.retain(|&key, &mut chunk| {
             let start = chunk_start(key);
-            let is_pinned = is_base_pinned && !is_in_overlay(key);
+            let is_pinned = pinned_overlay.as_ref().is_some_and(|pinned| {
+                !is_in_overlay(key) || pinned.overlaps(start..start + CHUNK_BYTES)
+            });
             let holds_metadata = start >= MAP_ADDRESS;
             let is_needed =
                 is_pinned || holds_metadata || used_pages.overlaps(start..start + CHUNK_BYTES);
@@ -472,8 +525,29 @@ mod tests {
             .fold(0, |count, _| count + 1)
     }
 
+    /// Like [`write`], through an assignment.
+    fn write_on_another_station(
+        map: &mut PageMap,
+        store: &mut BTreeMap<u32, u8>,
+        values: [u8; 3],
+    ) -> usize {
+        let mut other = PageMap::default();
+        let pages = other.accept(map.delegate((0..3 * PAGE_BYTES).into(), u32::MAX).unwrap());
+        let uploaded = &mut BTreeMap::new();
+        write(&mut other, uploaded, values);
+        let numbers = uploaded.keys().map(|number| *number..number + 1);
+        let changed = numbers.filter_map(|it| other.addresses_in_chunk(&it));
+        map.merge_delegated(&changed.collect(), other.digests.split_off(&pages));
+        store.extend(&*uploaded);
+        uploaded.len()
+    }
+
+    fn reload(map: &PageMap) -> PageMap {
+        FORMAT.decode(&FORMAT.encode(map).unwrap()).unwrap()
+    }
+
     fn read(map: &PageMap, store: &BTreeMap<u32, u8>) -> [u8; 3] {
-        let map: PageMap = FORMAT.decode(&FORMAT.encode(map).unwrap()).unwrap();
+        let map = reload(map);
         let numbers = |page: u64| map.locate(page * PAGE_BYTES..(page + 1) * PAGE_BYTES);
         [0, 1, 2].map(|it| store[&numbers(it).unwrap()[0].start])
     }
@@ -482,10 +556,10 @@ mod tests {
     fn only_changed_pages_are_stored_and_pinned_pages_remain() {
         let (map, store) = &mut Default::default();
         assert_eq!(write(map, store, [1, 2, 3]), 3);
-        assert!(map.pin() && !map.pin());
+        map.pin();
         assert_eq!(write(map, store, [1, 4, 3]), 1);
         assert_eq!(read(map, store), [1, 4, 3]);
-        assert_eq!(map.revert(), (PAGE_BYTES..2 * PAGE_BYTES).into());
+        map.revert();
         assert_eq!(read(map, store), [1, 2, 3]);
         assert_eq!(write(map, store, [1, 4, 5]), 2);
         assert_eq!(read(map, store), [1, 4, 5]);
@@ -493,16 +567,71 @@ mod tests {
         assert_eq!(write(map, store, [1, 4, 5]), 3);
     }
 
+    /// Checks the invariant on pinned contents for all short sequences of operations.
+    #[test]
+    fn the_latest_pin_survives_any_sequence_of_operations() {
+        const OPERATIONS: u32 = 7;
+        for sequence in 0..OPERATIONS.pow(5) {
+            let (map, store): &mut (PageMap, _) = &mut Default::default();
+            let (mut current, mut pinned) = ([1, 2, 3], None);
+            write(map, store, current);
+            for position in 0..5 {
+                match sequence / OPERATIONS.pow(position) % OPERATIONS {
+                    page @ 0..=1 => current[page as usize] += 10,
+                    2 => {
+                        current[1] += 10;
+                        write_on_another_station(map, store, current);
+                    }
+                    3 => {
+                        map.pin();
+                        pinned = Some(current);
+                    }
+                    4 => {
+                        map.revert();
+                        current = pinned.unwrap_or(current);
+                    }
+                    5 => {
+                        map.unpin();
+                        pinned = None;
+                    }
+                    _ => _ = map.plan_rewrite(Vec::from_iter(store.keys().map(|it| *it..it + 1))),
+                }
+                write(map, store, current);
+                for (numbers, _) in map.pending_zero_extents().flatten() {
+                    store.retain(|number, _| !numbers.contains(number));
+                }
+                map.clear_pending_zeros();
+
+                assert_eq!(read(map, store), current, "sequence {sequence}");
+                let mut reverted = reload(map);
+                reverted.revert();
+                let expected = pinned.unwrap_or(current);
+                assert_eq!(read(&reverted, store), expected, "sequence {sequence}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_rewrite_frees_the_contents_of_an_earlier_pin() {
+        let (map, store): &mut (PageMap, _) = &mut Default::default();
+        write(map, store, [1, 2, 3]);
+        let first = map.locate(0..PAGE_BYTES).unwrap();
+        map.pin();
+        write(map, store, [4, 2, 3]);
+        map.plan_rewrite(first.clone());
+        assert_eq!(map.pending_zero_extents().flatten().count(), 0);
+        map.pin();
+        map.plan_rewrite(first.clone());
+        let zeroed = map.pending_zero_extents().flatten().map(|it| it.0);
+        assert_eq!(Vec::from_iter(zeroed), first);
+    }
+
     #[test]
     fn another_station_stores_only_the_changed_pages_of_an_assignment() {
         let (map, store): &mut (PageMap, _) = &mut Default::default();
         write(map, store, [1, 2, 3]);
         map.pin();
-        let mut other = PageMap::default();
-        let pages = other.accept(map.delegate((0..3 * PAGE_BYTES).into(), u32::MAX).unwrap());
-        assert_eq!(write(&mut other, store, [1, 4, 3]), 1);
-        let changed = (PAGE_BYTES..2 * PAGE_BYTES).into();
-        map.merge_delegated(&changed, other.digests.split_off(&pages));
+        assert_eq!(write_on_another_station(map, store, [1, 4, 3]), 1);
         assert_eq!(read(map, store), [1, 4, 3]);
         assert_eq!(write(map, store, [1, 4, 3]), 0);
         map.revert();

@@ -143,7 +143,7 @@ impl PageWriter {
         }
 
         // The map has also queued page numbers that no address uses any more, such as those of
-        // changes that it has reverted. These must be zeroed by number.
+        // an overlay that it has freed. These must be zeroed by number.
         for zeros in self.map.pending_zero_extents() {
             // If this returns `false` for an abandoned checkpoint, the commit fails too.
             self.store.send(zeros).map_err(host_error)?;

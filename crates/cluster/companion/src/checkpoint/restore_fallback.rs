@@ -3,6 +3,10 @@
 //! The checkpoints that follow such a restore may contain the damage. For a while they therefore
 //! also contain the checkpoint that was restored, the *fallback*. Both share the pages that have
 //! not changed.
+//!
+//! A job has at most one fallback. Restores in quick succession share that of the first, until the
+//! program has run on from it for [`RETENTION`]. The next restore then replaces it, so that neither
+//! the journals nor the work at risk grow without bound.
 
 use std::time::{Duration, Instant};
 
@@ -25,6 +29,8 @@ pub(crate) struct Fallback {
     pub(crate) positions: Positions,
     /// The value of [`UnmodifiedState::starts`] in the execution that retains the fallback.
     execution: u64,
+    /// How long the program has run from the fallback, up to `restored_at`.
+    age: Duration,
     #[serde(skip, default = "Instant::now")]
     restored_at: Instant,
 }
@@ -34,36 +40,38 @@ impl Fallback {
     /// if the restore turns out to have damaged the program. `execution` is the number of the
     /// program's current start, so that a failure of this execution can be recognized later.
     ///
-    /// If the restored checkpoint has a fallback itself, that `inherited` one remains. Otherwise
-    /// the restored checkpoint, with this `number` and these journal `positions`, becomes the
-    /// fallback, and its pages are pinned in `map` so that later checkpoints do not overwrite them.
-    /// Returns `None` if `map` cannot pin them.
+    /// If the restored checkpoint has a young fallback itself, that `inherited` one remains.
+    /// Otherwise the restored checkpoint, with this `number` and these journal `positions`, becomes
+    /// the fallback, and its pages are pinned in `map` so that later checkpoints keep them.
     pub(crate) fn after_restore(
         inherited: Option<Self>,
         number: u64,
         positions: Positions,
         execution: u64,
         map: &mut PageMap,
-    ) -> Option<Self> {
+    ) -> Self {
         let restored_at = Instant::now();
-        if let Some(inherited) = inherited {
-            return Some(Self {
+        if let Some(inherited) = inherited.filter(|it| it.age < RETENTION) {
+            return Self {
                 execution,
                 restored_at,
                 ..inherited
-            });
+            };
         }
-        let is_pinned = map.pin();
-        if !is_pinned {
-            // The map can pin only one checkpoint, and still pins an older, unusable one.
-            return None;
-        }
-        Some(Self {
+        map.pin();
+        Self {
             number,
             positions,
             execution,
+            age: Duration::ZERO,
             restored_at,
-        })
+        }
+    }
+
+    /// Returns the value that a checkpoint stores, whose age includes the current execution.
+    pub(crate) fn for_checkpoint(self) -> Self {
+        let age = self.age + self.restored_at.elapsed();
+        Self { age, ..self }
     }
 
     /// Returns whether the program has failed since it was restored from this fallback.
@@ -75,5 +83,24 @@ impl Fallback {
     pub(crate) fn has_expired(&self, journal_bytes: u64) -> bool {
         self.restored_at.elapsed() >= RETENTION
             || journal_bytes > self.positions.total() + JOURNAL_BYTES_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frequent_restores_replace_a_fallback_once_the_program_has_run_long_enough() {
+        let map = &mut PageMap::default();
+        let mut stored = None;
+        let numbers = [1, 2, 3, 4, 5].map(|number| {
+            let positions = Positions::default();
+            let mut fallback = Fallback::after_restore(stored, number, positions, number, map);
+            fallback.age += RETENTION * 2 / 5;
+            stored = Some(fallback.for_checkpoint());
+            fallback.number
+        });
+        assert_eq!(numbers, [1, 1, 1, 4, 4]);
     }
 }
