@@ -101,6 +101,9 @@ fn main() -> ExitCode {
     };
     logging.init();
     plurix::retain_freed_memory();
+    if let Command::PageServer(_) | Command::Cluster(ClusterCommand::PageServer(_)) = command {
+        plurix::use_one_arena();
+    }
     // A page server or a station must not block when its output is not read.
     let is_member = matches!(
         command,

@@ -36,7 +36,9 @@ pub mod userfault;
 pub use deferred_free::{DeferredFree, is_local_file_system};
 pub use exit::exit_immediately;
 pub use locked_file::LockedFile;
-pub use malloc_tuning::{PeriodicRelease, release_freed_memory, retain_freed_memory};
+pub use malloc_tuning::{
+    PeriodicRelease, release_freed_memory, retain_freed_memory, use_one_arena,
+};
 pub use mapped_file::MappedFile;
 pub use peer_credentials::peer_uid;
 pub use promiscuous::enable_promiscuous_mode;

@@ -32,6 +32,17 @@ pub fn retain_freed_memory() {
     }
 }
 
+/// Makes all threads that start from now on share one `malloc` arena. This suits only a process
+/// whose threads allocate mainly a few large buffers. It does nothing without glibc.
+///
+/// [`release_freed_memory`] cannot shrink the other arenas, so each thread that has ever needed a
+/// few megabytes would keep them, even after it has exited.
+pub fn use_one_arena() {
+    #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
+    // SAFETY: the option is valid, and `mallopt` sets it under the allocator's lock.
+    let _ = unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+}
+
 /// Returns the allocator's free pages to the operating system, including those between live
 /// allocations. This can take milliseconds. It does nothing without the GNU C library.
 pub fn release_freed_memory() {

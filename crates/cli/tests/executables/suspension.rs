@@ -6,7 +6,7 @@ use rustix::process::{Signal, kill_process};
 
 use super::{RESTORED, RUN, Sandbox};
 use crate::common::signals::parent;
-use crate::common::{assert_contains, concurrently};
+use crate::common::{assert_contains, concurrently, wait_until};
 
 const SUM: &str = "549755289600\n";
 
@@ -39,6 +39,41 @@ fn slow_failure_after_a_restore_returns_to_the_restored_checkpoint() {
         let files = Vec::from_iter(outcome.files.values().map(|it| &it.1[..]));
         assert_eq!(files, [SUM.as_bytes()]);
     });
+}
+
+#[test]
+#[ignore = "takes over a minute"]
+fn frequent_restores_replace_an_old_fallback() {
+    let last_restore = |log: &str| {
+        let (_, rest) = log.rsplit_once(RESTORED).unwrap();
+        rest.lines().next().unwrap().to_owned()
+    };
+    let sandbox = Sandbox::with_program("fragile.c", "");
+    let start = || sandbox.start(&format!("exec {RUN} ../fragile 0"));
+    let mut run = start();
+    run.wait_for_log("point 1");
+    // No execution lasts long enough for its fallback to expire, but two of them together do.
+    for (earlier_restores, seconds) in [0, 35, 35].into_iter().enumerate() {
+        std::thread::sleep(std::time::Duration::from_secs(seconds));
+        run.wait_for_checkpoint();
+        assert!(run.kill_program());
+        wait_until("a restore", || {
+            run.log().matches(RESTORED).count() > earlier_restores
+        });
+    }
+    let expected = last_restore(&run.log());
+
+    fs::write(sandbox.0.join("unsuitable"), "").unwrap();
+    sandbox.release(1);
+    run.wait_for_log("point 2");
+    run.wait_for_checkpoint();
+    sandbox.release(2);
+    run.finish().assert_fails(7, "the same command");
+
+    fs::remove_file(sandbox.0.join("unsuitable")).unwrap();
+    let outcome = start().finish();
+    assert_eq!(outcome.text(), SUM, "{}", outcome.log);
+    assert_eq!(last_restore(&outcome.log), expected);
 }
 
 #[test]

@@ -97,7 +97,7 @@ pub use plurix_server::{
     checkpoints,
 };
 #[doc(hidden)]
-pub use plurix_sys::{PeriodicRelease, cgroup, private};
+pub use plurix_sys::{PeriodicRelease, cgroup, private, use_one_arena};
 pub use plurix_sys::{STOP_REPORT, report_stop_signals, retain_freed_memory};
 #[doc(hidden)]
 pub use plurix_wire::envelope;

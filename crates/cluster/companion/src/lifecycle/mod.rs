@@ -65,6 +65,7 @@ fn run(stage: &mut Stage) -> Result<()> {
     let namespaces = plurix_checkpointer::enter_namespaces(environment.parent, isolation)?;
     let start = Instant::now();
     raise_descriptor_limit()?;
+    plurix::use_one_arena();
 
     let job_number = environment.job;
     let slot = environment.slot;

@@ -209,14 +209,13 @@ fn iovec(address: u64, length: u64) -> libc::iovec {
 /// pages if possible, so that filling it causes neither page faults nor many TLB misses.
 #[must_use]
 pub fn resident_buffer(bytes: usize) -> Vec<u8> {
-    let mut buffer = vec![0_u8; bytes];
-
-    // `madvise` needs a page-aligned address. If it fails, the buffer has ordinary pages.
-    let offset = buffer.as_ptr().align_offset(crate::PAGE_BYTES as usize);
-    let offset = offset.min(bytes);
-    let (start, length) = (buffer.as_mut_ptr().wrapping_add(offset), bytes - offset);
-    // SAFETY: the advice does not change the contents of any memory.
-    unsafe { libc::madvise(start.cast(), length, libc::MADV_HUGEPAGE) };
+    /// A smaller buffer may be in `malloc`'s arena, whose memory would then stay in huge pages.
+    const HUGE_BYTES_MIN: usize = 8 << 20;
+    let mut buffer = if bytes >= HUGE_BYTES_MIN {
+        plurix_sys::mapping::large_zeroed_buffer(bytes)
+    } else {
+        vec![0; bytes]
+    };
 
     // Write to every page, so that the kernel allocates it now.
     for page in buffer.chunks_mut(crate::PAGE_BYTES as usize) {
