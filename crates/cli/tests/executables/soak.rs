@@ -18,7 +18,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// What Plurix uses during a series of checkpoints.
 #[derive(Debug)]
 struct Cost {
-    memory_kib: f64,
+    /// The memory of each process at the time of the greatest total.
+    memory_kib: Vec<f64>,
     disk_bytes: f64,
     cpu_ns_per_checkpoint: f64,
 }
@@ -46,6 +47,10 @@ fn anonymous_kib(pid: Pid) -> f64 {
     let status = proc_file(pid, "status");
     let (_, rest) = status.split_once("RssAnon:").unwrap();
     rest.split_whitespace().next().unwrap().parse().unwrap()
+}
+
+fn sum(values: &[f64]) -> f64 {
+    values.iter().sum()
 }
 
 fn disk_bytes(path: &std::path::Path) -> u64 {
@@ -77,17 +82,20 @@ fn run_until(run: &mut Run<'_>, count: u64, mut sample: impl FnMut(&Run<'_>)) ->
 fn measure_tenth(run: &mut Run<'_>, end: u64) -> Cost {
     let first = run_until(run, end - CHECKPOINTS / 10, |_| {});
     let processes = own_processes(run);
-    let total = |measure: fn(Pid) -> f64| processes.iter().copied().map(measure).sum::<f64>();
-    let cpu_before = total(cpu_ns);
-    let (mut memory_kib, mut disk_bytes_max) = (0.0_f64, 0);
+    let total_cpu_ns = || processes.iter().copied().map(cpu_ns).sum::<f64>();
+    let cpu_before = total_cpu_ns();
+    let (mut memory_kib, mut disk_bytes_max) = (Vec::new(), 0);
     let last = run_until(run, end.max(first + CHECKPOINTS / 20), |run| {
-        memory_kib = memory_kib.max(total(anonymous_kib));
+        let sample = Vec::from_iter(processes.iter().copied().map(anonymous_kib));
+        if sum(&sample) > sum(&memory_kib) {
+            memory_kib = sample;
+        }
         disk_bytes_max = disk_bytes_max.max(disk_bytes(&run.sandbox.0.join("heap")));
     });
     Cost {
         memory_kib,
         disk_bytes: disk_bytes_max as f64,
-        cpu_ns_per_checkpoint: (total(cpu_ns) - cpu_before) / (last - first) as f64,
+        cpu_ns_per_checkpoint: (total_cpu_ns() - cpu_before) / (last - first) as f64,
     }
 }
 
@@ -112,7 +120,7 @@ fn soak_cost_of_a_checkpoint_stays_constant() {
     run.finish().assert_prints("intact\n");
     println!("second tenth: {early:?}\nlast tenth: {late:?}");
     let growth = [
-        late.memory_kib / early.memory_kib,
+        sum(&late.memory_kib) / sum(&early.memory_kib),
         late.disk_bytes / early.disk_bytes,
         late.cpu_ns_per_checkpoint / early.cpu_ns_per_checkpoint,
     ];
