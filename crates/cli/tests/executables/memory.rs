@@ -49,6 +49,22 @@ fn slow_large_checkpoint_is_uploaded_as_several_shards() {
 }
 
 #[test]
+fn writes_are_tracked_after_another_mapping_has_moved_next_to_theirs() {
+    let sandbox = Sandbox::with_program("merged_mapping.c", "");
+    let mut run = sandbox.start(&format!("exec {RUN} ../merged_mapping"));
+    for point in 1..=3 {
+        run.wait_for_log(&format!("point {point}"));
+        run.wait_for_checkpoint();
+        if point == 3 {
+            assert!(run.kill_program());
+            run.wait_for_log(RESTORED);
+        }
+        sandbox.release(point);
+    }
+    run.finish().assert_prints("intact\n");
+}
+
+#[test]
 fn snapshot_is_consistent_and_invisible() {
     let commands = [
         "--checkpoint-buffer 8MiB ../rewriter 40 40",

@@ -281,6 +281,21 @@ pub(crate) fn create_userfault(
     Ok(sys::userfault(pid, file, features).ok())
 }
 
+/// Registers `range` with `userfault` for write tracking, and makes all its pages count as written.
+///
+/// If `mremap(2)` moves a mapping next to a compatible one, the kernel merges and unregisters both,
+/// but leaves the protection flags in the page tables. A write then makes a page writable without
+/// clearing its flag. No scan would protect that page again, and its writes would go unnoticed.
+fn register_unprotected(userfault: &Userfault, range: &Range<u64>) -> std::io::Result<()> {
+    userfault.register(range, linux_raw_sys::general::UFFDIO_REGISTER_MODE_WP)?;
+    let is_protected = false;
+    if let Err(error) = userfault.protect(range, is_protected) {
+        userfault.unregister(range)?;
+        return Err(error.into());
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;

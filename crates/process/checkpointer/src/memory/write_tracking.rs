@@ -25,7 +25,7 @@ use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
 use super::proc_pages::{ENTRY_BYTES, has_soft_dirty_bits, is_private, page_state, read_proc_mem};
-use super::{JobState, PAGE_BYTES, SPACE_BYTES, create_userfault};
+use super::{JobState, PAGE_BYTES, SPACE_BYTES, create_userfault, register_unprotected};
 use crate::RangeSet;
 use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
@@ -219,7 +219,7 @@ impl Space {
         // A mapping is unregistered if it is new, or was replaced or moved. Its writes so far are
         // unknown, so the next scan must report all of it as changed.
         self.replaced.insert(range.clone());
-        Ok(userfault.register(range, UFFDIO_REGISTER_MODE_WP).is_ok())
+        Ok(register_unprotected(userfault, range).is_ok())
     }
 
     /// Returns whether any page in `range` is not registered with the userfaultfd.
@@ -238,7 +238,9 @@ impl Space {
     /// can later tell which ones the process has written. The process must be paused.
     pub(super) fn protect_shared(&self, range: &Range<u64>) -> io::Result<()> {
         let userfault = self.userfault.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-        userfault.register(range, UFFDIO_REGISTER_MODE_WP)?;
+        if self.has_unregistered_page(range)? {
+            register_unprotected(userfault, range)?;
+        }
 
         // The scans serve only to protect the pages that they select, so their results are ignored.
         let query = Query {
