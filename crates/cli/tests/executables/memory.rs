@@ -65,6 +65,23 @@ fn writes_are_tracked_after_another_mapping_has_moved_next_to_theirs() {
 }
 
 #[test]
+fn enlarging_a_restored_mapping_causes_a_warning_only_if_it_is_shared() {
+    concurrently([("", true), ("private", false)], |(argument, warns)| {
+        let sandbox = Sandbox::with_program("enlarged_mapping.c", "");
+        let mut run = sandbox.start(&format!("exec {RUN} ../enlarged_mapping {argument}"));
+        run.wait_for_log("point 1");
+        run.wait_for_checkpoint();
+        assert!(run.kill_program());
+        run.wait_for_log(RESTORED);
+        sandbox.release(1);
+        let outcome = run.finish();
+        let log = &outcome.log;
+        assert_eq!(outcome.text(), "intact\n", "{log}");
+        assert_eq!(log.contains("enlarges a mapping"), warns, "{log}");
+    });
+}
+
+#[test]
 fn snapshot_is_consistent_and_invisible() {
     let commands = [
         "--checkpoint-buffer 8MiB ../rewriter 40 40",

@@ -103,7 +103,18 @@ impl ProcessTree {
         let [start, old_bytes, new_bytes, ..] = call.arguments;
         let copied = &mut self.processes.get(tracee.pid).copied_shared_memory;
         let is_enlarging = call.number == libc::SYS_mremap && new_bytes > old_bytes;
-        if is_enlarging && copied.overlaps(start..start.saturating_add(1)) {
+        let first_byte = start..start.saturating_add(1);
+        if is_enlarging && copied.overlaps(first_byte.clone()) {
+            // The tracer does not see `munmap`, so a private mapping may have taken the addresses.
+            let maps = crate::procfs::maps(tracee.pid).unwrap_or_default();
+            if let Some(vma) = maps
+                .iter()
+                .find(|it| it.overlaps(&first_byte) && !it.is_shared)
+            {
+                copied.remove(vma.range.clone());
+            }
+        }
+        if is_enlarging && copied.overlaps(first_byte) {
             // Warn only once for each process.
             *copied = Default::default();
             let text = "the program enlarges a mapping of shared memory whose descriptor was \
