@@ -77,6 +77,8 @@ pub(super) struct Core {
     barrier_released: bool,
     /// The cause of the team's failure, if it has failed.
     pub(super) failure: Option<TeamError>,
+    /// Set once the next membership epoch has taken the view, which no input may touch from then.
+    pub(super) is_retired: bool,
     /// Called on a failure, before the workers continue.
     pub(super) on_failure: Option<fn(&TeamError)>,
     /// Where workers wait during recovery, if message logging allows them to be suspended.
@@ -121,6 +123,7 @@ impl Engine {
             pending_fault: None,
             barrier_released: false,
             failure: None,
+            is_retired: false,
             on_failure: None,
             parked: None,
             is_suspended: false,
@@ -521,6 +524,9 @@ impl StateMachine for Core {
     }
 
     fn process_io(&mut self) {
+        if self.is_retired {
+            return;
+        }
         let result = self.receive().and_then(|()| self.flush().map(drop));
         self.fail_on_error(result);
     }
@@ -538,7 +544,7 @@ impl StateMachine for Core {
     }
 
     fn has_failed(&self) -> bool {
-        self.failure.is_some()
+        self.failure.is_some() || self.is_retired
     }
 
     /// Only connections without the shm transport wake the poller while a thread is polling them.

@@ -53,6 +53,7 @@ pub(crate) struct Loads {
 impl Core {
     /// Takes the memory from a failed team whose threads have all stopped.
     pub(crate) fn take_memory(&mut self) -> Option<PreviousMemory> {
+        self.is_retired = true;
         let checkpoint = self.checkpoints.latest;
         let unchanged = checkpoint.map_or_else(Vec::new, |_| self.peer.unchanged_pages());
         let view = self.peer.view_mut().recycle(&unchanged)?;
