@@ -18,12 +18,22 @@ pub(crate) fn process_tree(root: Pid) -> Vec<Pid> {
     children.flat_map(process_tree).chain([root]).collect()
 }
 
-/// Sends `signal` twice to each process, after SIGCONT as Slurm does.
+/// Sends `signal` twice to each process, after SIGCONT as Slurm does. A handler runs once or twice,
+/// because the kernel merges the two signals only if the first is still pending.
 pub(crate) fn signal_all(processes: &[Pid], signal: Signal) {
+    send_to_each(processes, &[Signal::CONT, signal, signal]);
+}
+
+/// Sends `signal` once to each process, after SIGCONT.
+pub(crate) fn signal_all_once(processes: &[Pid], signal: Signal) {
+    send_to_each(processes, &[Signal::CONT, signal]);
+}
+
+fn send_to_each(processes: &[Pid], signals: &[Signal]) {
     for pid in processes {
-        for signal in [Signal::CONT, signal, signal] {
+        for signal in signals {
             // The job may already have stopped.
-            let _ = kill_process(*pid, signal);
+            let _ = kill_process(*pid, *signal);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::{Outcome, RESTORED, Run, Sandbox};
-use crate::common::signals::{process_tree, signal_all};
+use crate::common::signals::{process_tree, signal_all, signal_all_once};
 use crate::common::{concurrently, require_root};
 use crate::launcher::script;
 
@@ -97,7 +97,7 @@ fn a_signal_to_all_processes_reaches_a_handler_once() {
     let sandbox = Sandbox::new();
     let mut run = sandbox.start(&format!("exec {JOB} perl -e '{program}'"));
     run.wait_for_log("point 1");
-    signal_all(&process_tree(run.pid()), Signal::USR1);
+    signal_all_once(&process_tree(run.pid()), Signal::USR1);
     run.wait_for_log("handled");
     run.signal(Signal::USR2);
     run.finish().assert_prints("1");
