@@ -1,7 +1,7 @@
 //! Decides whether the tracer polls for the next ptrace event instead of sleeping.
 //!
 //! Waking a sleeping core takes longer than most system calls, so polling is faster while events
-//! are frequent. It is suspended for a while if other threads need the core.
+//! are frequent. If other threads need the core, polling is suspended with exponential backoff.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,14 @@ pub(super) const POLL_WINDOW: Duration = Duration::from_micros(750);
 const FREQUENT_GAP: Duration = Duration::from_millis(1);
 /// About the time that a sleeping core takes to wake up.
 pub(super) const SPIN: Duration = Duration::from_micros(50);
-/// If yielding takes this long, another thread needs the core. Sleeping then gets it back sooner,
-/// so polling stops for [`SPIN_PAUSE`].
+/// If yielding takes this long, another thread needs the core. Sleeping gets it back sooner then.
 pub(super) const TIME_SLICE: Duration = Duration::from_micros(500);
-const SPIN_PAUSE: Duration = Duration::from_millis(500);
+/// The first and the longest suspension of polling.
+const SUSPENSION_MIN: Duration = Duration::from_millis(1);
+const SUSPENSION_MAX: Duration = Duration::from_millis(500);
+/// Number of consecutive quick yields after which the next suspension is only half as long. Polling
+/// for that long saves about as much time as a slow yield loses.
+const QUICK_YIELDS_PER_HALVING: u32 = 2048;
 
 /// Whether the tracer polls for events.
 #[derive(Debug, Default)]
@@ -24,6 +28,10 @@ pub(super) struct Polling {
     pub(super) is_active: bool,
     /// The tracer does not poll before this time, because all cores are busy.
     suspended_until: Option<Instant>,
+    /// The duration of the latest suspension, reduced for the quick yields since then.
+    suspension: Duration,
+    /// Number of yields since the latest change of `suspension`.
+    quick_yields: u32,
 }
 
 impl Polling {
@@ -38,8 +46,53 @@ impl Polling {
     pub(super) fn yield_core(&mut self) {
         let start = Instant::now();
         std::thread::yield_now();
-        if start.elapsed() > TIME_SLICE {
-            self.suspended_until = Some(Instant::now() + SPIN_PAUSE);
+        if let Some(suspension) = self.suspension_after_yield(start.elapsed()) {
+            self.suspended_until = Some(Instant::now() + suspension);
         }
+    }
+
+    /// Returns for how long polling must stop after a yield that has taken `duration`.
+    ///
+    /// Even an idle host has an occasional slow yield, for a kernel thread or a checkpoint. Only
+    /// repeated ones show that all cores are busy.
+    fn suspension_after_yield(&mut self, duration: Duration) -> Option<Duration> {
+        if duration > TIME_SLICE {
+            self.suspension = (2 * self.suspension).clamp(SUSPENSION_MIN, SUSPENSION_MAX);
+            self.quick_yields = 0;
+            return Some(self.suspension);
+        }
+        self.quick_yields += 1;
+        if self.quick_yields == QUICK_YIELDS_PER_HALVING {
+            self.suspension /= 2;
+            self.quick_yields = 0;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the suspension after `count` quick yields and a slow one.
+    fn suspension_after(polling: &mut Polling, count: u32) -> Duration {
+        for _ in 0..count {
+            assert_eq!(polling.suspension_after_yield(Duration::ZERO), None);
+        }
+        polling.suspension_after_yield(2 * TIME_SLICE).unwrap()
+    }
+
+    #[test]
+    fn only_lasting_contention_suspends_polling_for_long() {
+        let mut polling = Polling::default();
+        let (rare, frequent) = (10 * QUICK_YIELDS_PER_HALVING, QUICK_YIELDS_PER_HALVING - 1);
+        for _ in 0..20 {
+            assert_eq!(suspension_after(&mut polling, rare), SUSPENSION_MIN);
+        }
+        for _ in 0..20 {
+            suspension_after(&mut polling, frequent);
+        }
+        assert_eq!(suspension_after(&mut polling, frequent), SUSPENSION_MAX);
+        assert_eq!(suspension_after(&mut polling, rare), SUSPENSION_MIN);
     }
 }
