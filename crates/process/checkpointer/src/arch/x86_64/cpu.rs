@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::BufRead as _;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +15,10 @@ const EXTENSIONS: &str = "abm adx aes amx apx avx bmi clflushopt clwb cx16 f16c 
 /// The instruction set extensions that a CPU supports.
 ///
 /// The C library and many programs select their code once, at startup. A process must therefore be
-/// restored on a CPU that has all extensions of the one that it started on.
+/// restored on a CPU that has all extensions of the one that it started on. Cloning is cheap,
+/// because each new process gets a copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CpuFeatures(BTreeSet<String>);
+pub struct CpuFeatures(Arc<BTreeSet<String>>);
 
 impl CpuFeatures {
     /// Returns the extensions of this host.
@@ -50,13 +51,14 @@ impl CpuFeatures {
         // also select variants such as the privileged `xsaves`.
         let is_extension =
             |flag: &&str| *flag == "xsave" || EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
-        Self(flags.filter(is_extension).map(str::to_owned).collect())
+        let extensions = flags.filter(is_extension).map(str::to_owned);
+        Self(Arc::new(extensions.collect()))
     }
 
     /// Returns the names of the extensions, as in `/proc/cpuinfo`.
     #[must_use]
     pub fn into_names(self) -> BTreeSet<String> {
-        self.0
+        Arc::unwrap_or_clone(self.0)
     }
 
     /// Checks that this host has all of these extensions.
