@@ -1,6 +1,6 @@
 //! The `ptrace` requests, and the events that `waitpid` reports for a traced thread.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::LazyLock;
@@ -146,6 +146,10 @@ thread_local! {
     /// If the kernel lacks `PTRACE_GET_SYSCALL_INFO`, the threads whose latest stop was inside a
     /// system call that has not returned.
     static THREADS_AT_ENTRY: RefCell<Option<BTreeSet<Pid>>> = const { RefCell::new(None) };
+
+    /// The result of the latest [`registers`] call, until a request or an event may have changed
+    /// it. Several independent steps examine the registers at each stop.
+    static CACHED_REGISTERS: Cell<Option<(Pid, Registers)>> = const { Cell::new(None) };
 }
 
 /// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
@@ -244,6 +248,7 @@ pub(crate) fn wait_for(wanted: Pid, wait: Wait) -> io::Result<Option<(Pid, Stop)
     if !has_event {
         return Ok(None);
     }
+    CACHED_REGISTERS.set(None);
     let stop = Stop::decode(status);
     track_syscall_entry(tid, stop);
     Ok(Some((tid, stop)))
@@ -277,6 +282,7 @@ fn track_syscall_entry(tid: Pid, stop: Stop) {
 
 /// Makes a request whose arguments are integers.
 fn control(request: c_uint, tid: Pid, address: u64, data: u64) -> io::Result<()> {
+    CACHED_REGISTERS.set(None);
     // SAFETY: the callers pass only requests that do not access this process's memory.
     check(unsafe { libc::ptrace(request, tid, address, data) }).map(drop)
 }
@@ -472,11 +478,21 @@ pub(crate) fn probe_syscall_info(tid: Pid) {
     }
 }
 
+/// Returns the general registers of a stopped thread. Success does not prove that the thread is
+/// still alive, because they may be cached.
 pub(crate) fn registers(tid: Pid) -> io::Result<Registers> {
-    get(libc::PTRACE_GETREGS, tid)
+    if let Some((cached_tid, registers)) = CACHED_REGISTERS.get()
+        && cached_tid == tid
+    {
+        return Ok(registers);
+    }
+    let registers = get(libc::PTRACE_GETREGS, tid)?;
+    CACHED_REGISTERS.set(Some((tid, registers)));
+    Ok(registers)
 }
 
 pub(crate) fn set_registers(tid: Pid, mut registers: Registers) -> io::Result<()> {
+    CACHED_REGISTERS.set(None);
     transfer(libc::PTRACE_SETREGS, tid, 0, &mut registers).map(drop)
 }
 
