@@ -1,6 +1,9 @@
 //! The cost of a checkpoint does not grow with the age of its job.
 
 use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
@@ -14,6 +17,9 @@ const RESTORES: usize = 300;
 const GROWTH_MAX: f64 = 1.2;
 /// Maximum time without a new checkpoint.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two samples of the memory. Rare samples would find a brief peak only by chance, and
+/// thus often in just one of the two tenths.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(10);
 
 /// What Plurix uses during a series of checkpoints.
 #[derive(Debug)]
@@ -78,19 +84,37 @@ fn run_until(run: &mut Run<'_>, count: u64, mut sample: impl FnMut(&Run<'_>)) ->
     }
 }
 
+/// Samples the memory of each of `processes` until `is_done`, and returns the greatest sample.
+fn peak_memory_kib(processes: &[Pid], is_done: &AtomicBool) -> Vec<f64> {
+    let mut peak = Vec::new();
+    while !is_done.load(Relaxed) {
+        let sample = Vec::from_iter(processes.iter().copied().map(anonymous_kib));
+        if sum(&sample) > sum(&peak) {
+            peak = sample;
+        }
+        std::thread::sleep(SAMPLE_PERIOD);
+    }
+    peak
+}
+
 /// Measures the tenth of the checkpoints that ends with number `end`.
 fn measure_tenth(run: &mut Run<'_>, end: u64) -> Cost {
     let first = run_until(run, end - CHECKPOINTS / 10, |_| {});
     let processes = own_processes(run);
     let total_cpu_ns = || processes.iter().copied().map(cpu_ns).sum::<f64>();
     let cpu_before = total_cpu_ns();
-    let (mut memory_kib, mut disk_bytes_max) = (Vec::new(), 0);
-    let last = run_until(run, end.max(first + CHECKPOINTS / 20), |run| {
-        let sample = Vec::from_iter(processes.iter().copied().map(anonymous_kib));
-        if sum(&sample) > sum(&memory_kib) {
-            memory_kib = sample;
-        }
-        disk_bytes_max = disk_bytes_max.max(disk_bytes(&run.sandbox.0.join("heap")));
+    let mut disk_bytes_max = 0;
+    let is_done = AtomicBool::new(false);
+    let (last, memory_kib) = std::thread::scope(|scope| {
+        let sampler = scope.spawn(|| peak_memory_kib(&processes, &is_done));
+        // The sampler must also end if the job has failed.
+        let last = catch_unwind(AssertUnwindSafe(|| {
+            run_until(run, end.max(first + CHECKPOINTS / 20), |run| {
+                disk_bytes_max = disk_bytes_max.max(disk_bytes(&run.sandbox.0.join("heap")));
+            })
+        }));
+        is_done.store(true, Relaxed);
+        (last.unwrap(), sampler.join().unwrap())
     });
     Cost {
         memory_kib,
