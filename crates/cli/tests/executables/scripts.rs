@@ -66,3 +66,69 @@ fn obstacles_are_reported_before_a_checkpoint_is_due() {
         assert_contains(&run.log(), "warning: checkpoints are paused");
     });
 }
+
+/// Returns a script that runs a shell under the `name` of another program, between two hold points.
+fn script_with_command(name: &str) -> String {
+    let hold = |point| format!("echo point {point} >&2; until [ -e ../{point} ]; do :; done");
+    format!(
+        "cp /bin/sh ../{name}; exec {JOB} sh -c '{}; ../{name} -c \"echo ran >>log\"; {}'",
+        hold(1),
+        hold(2)
+    )
+}
+
+#[test]
+fn a_rollback_names_the_requests_that_it_repeats() {
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(&script_with_command("sbatch"));
+    run.wait_for_log("point 1");
+    run.checkpoint_and_release();
+    run.wait_for_log("point 2");
+    let warning = "may still be running: `sbatch -c echo ran >>log`";
+    run.kill_and_finish().assert_fails(0, warning);
+}
+
+#[test]
+fn tasks_outside_the_job_are_repeated_only_on_request() {
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.start(&script_with_command("srun"));
+    run.wait_for_log("point 1");
+    run.checkpoint_and_release();
+    run.wait_for_log("point 2");
+    assert!(run.kill_program());
+    let refused = run.finish();
+    refused.assert_fails(1, "outside the job: `srun -c echo ran >>log`");
+    refused.assert_logs(RESTORED, false);
+
+    sandbox.release(2);
+    let resume = |options| sandbox.run(&format!("$PLURIX resume ../heap {options}"));
+    resume("").assert_fails(1, "--on-conflict keep");
+    let resumed = resume("--on-conflict keep");
+    resumed.assert_fails(0, RESTORED);
+    resumed.assert_logs("may repeat a command", true);
+}
+
+#[test]
+fn a_command_before_the_checkpoint_does_not_affect_a_rollback() {
+    let sandbox = Sandbox::new();
+    sandbox.release(1);
+    let mut run = sandbox.start(&script_with_command("srun"));
+    run.wait_for_log("point 2");
+    run.checkpoint_and_release();
+    let outcome = run.kill_and_finish();
+    outcome.assert_fails(0, RESTORED);
+    outcome.assert_logs("may repeat", false);
+}
+
+#[test]
+fn a_request_in_progress_at_the_checkpoint_is_reported() {
+    let sandbox = Sandbox::new();
+    let request = "../sbatch -c \"echo point 1 >&2; until [ -e ../2 ]; do :; done\"";
+    let mut run = sandbox.start(&format!(
+        "cp /bin/sh ../sbatch; exec {JOB} sh -c '{request}; :'"
+    ));
+    run.wait_for_log("point 1");
+    run.checkpoint_and_release();
+    let outcome = run.kill_and_finish();
+    outcome.assert_fails(0, "sbatch was running at the checkpoint");
+}

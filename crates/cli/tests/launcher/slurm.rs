@@ -15,8 +15,8 @@ use super::{JACOBI, assert_clean, path_with, start_long_job};
 use crate::common::network::{Host, Network};
 use crate::common::signals::{process_tree, signal_all};
 use crate::common::{
-    KillOnDrop, Logged, PLURIX, TestPath, assert_succeeds, job, proc_file, require_root, set_mode,
-    wait_until, write_file,
+    KillOnDrop, Logged, PLURIX, TestPath, assert_contains, assert_succeeds, job, proc_file,
+    require_root, set_mode, wait_until, write_file,
 };
 
 const NODES: usize = 4;
@@ -159,6 +159,30 @@ fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let down = "update NodeName=node1 State=DOWN Reason=test";
     assert!(slurm.client("scontrol", down).status().unwrap().success());
     run.summary();
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_a_step_of_srun_does_not_run_twice_after_a_failure() {
+    let Some(slurm) = Slurm::start() else {
+        return;
+    };
+    let dir = slurm.network.dir();
+    // The step kills the job's shell, which is a failure of the job, and outlives it.
+    let step = "echo first >>log; kill -KILL $1; until [ -e ended ]; do sleep 0.1; done
+        echo second >>log";
+    let script = r#"#!/bin/sh
+        plurix run --dir job sh -c 'srun sh step.sh $$; :'
+        echo "exit $?"; touch ended; until grep -q second log; do sleep 0.1; done"#;
+    write_file(dir, "step.sh", step.as_bytes());
+    write_file(dir, "job.sh", script.as_bytes());
+    assert_succeeds(&mut slurm.client("sbatch", "--output=out job.sh"));
+    let read = |name| fs::read_to_string(dir.join(name)).unwrap_or_default();
+    slurm.wait_until_idle(|| read("log"));
+    let output = read("out");
+    assert_eq!(read("log"), "first\nsecond\n", "{output}");
+    assert_contains(&output, "outside the job: `srun sh step.sh");
+    assert_contains(&output, "exit 1\n");
 }
 
 /// Tasks 1 and 2 of an array need three minutes. Task 3 holds a device that prevents checkpoints.

@@ -1,23 +1,9 @@
-//! Recognizes the container runtimes whose containers cannot be part of a job.
+//! Recognizes the container runtimes that need setuid programs, which do not work in a job.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use crate::sys::Pid;
-
-/// The subcommands of Docker's client that make its daemon run a program.
-const DOCKER_COMMANDS: [&str; 4] = ["run", "start", "exec", "compose"];
-
-/// Returns the obstacle to checkpoints if the command `name` with `arguments` starts a container
-/// outside the job. The text continues a sentence that starts with "the program".
-pub(crate) fn obstacle(name: &str, arguments: &[&str]) -> Option<String> {
-    let is_docker = name == "docker" && arguments.iter().any(|it| DOCKER_COMMANDS.contains(it));
-    is_docker.then(|| {
-        "runs a container in Docker's daemon, which Plurix can neither checkpoint nor roll back; \
-         use 'apptainer exec docker://IMAGE', or run Plurix inside the container"
-            .to_owned()
-    })
-}
 
 /// Returns a warning if process `pid` has just executed a setuid program, which gets no privileges
 /// under a tracer.

@@ -138,7 +138,7 @@ impl ProcessTree {
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
         tree.finish_setup(launch, Start::Fresh)?;
-        tree.tasks.get(pid).recognize_command(None);
+        tree.recognize_command(pid, None)?;
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
     }

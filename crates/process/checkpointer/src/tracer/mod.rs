@@ -25,9 +25,9 @@ mod io_threads;
 pub(crate) mod kernel_state;
 mod launch;
 pub(crate) mod missing_pages;
-mod mpi_launch;
 mod observed_calls;
 mod old_kernels;
+mod outside_commands;
 mod pause;
 mod polling;
 mod proc_stat;
@@ -141,11 +141,13 @@ pub struct ProcessTree {
 }
 
 impl ProcessTree {
-    /// Returns a warning for each connection or address that the restore could not preserve.
+    /// Returns a warning for each connection, lock or request that the restore could not preserve.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let locks = crate::files::warn_of_held_lock_files(&self.ids());
         let sockets = self.file_calls.sockets.warnings.iter().cloned();
-        sockets.chain(locks)
+        sockets
+            .chain(locks)
+            .chain(self.warn_of_unfinished_request())
     }
 
     /// Returns whether the job is [over](Ending::final_exit).

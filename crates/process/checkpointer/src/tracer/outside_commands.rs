@@ -1,6 +1,17 @@
-//! Recognizes the commands that start MPI ranks or tasks outside the job, such as `srun`.
+//! Recognizes the commands that start work outside the job, such as `srun` and `sbatch`.
 //!
-//! A checkpoint without those ranks could be restored, but the job would then abort.
+//! Each is [recorded](plurix_undo::Recorder::record_outside_command) before it runs, so that no
+//! rollback repeats it silently. A command that runs a part of the job's computation also prevents
+//! checkpoints, because they would lack that part.
+
+use std::path::Path;
+
+use plurix_undo::OutsideWork;
+
+use super::{InitialStack, ProcessTree};
+use crate::error::Result;
+use crate::procfs;
+use crate::sys::Pid;
 
 /// The program that an MPI library runs on each host.
 struct Daemon {
@@ -29,28 +40,166 @@ const DAEMONS: [Daemon; 4] = [
     },
 ];
 
-/// Recognizes a command that starts MPI ranks or tasks outside the job, and returns why it prevents
-/// checkpoints. A checkpoint would lack those ranks, so the restored job would abort.
-///
-/// `name` is the file name of the executed program. The returned text continues a sentence that
-/// starts with "the program".
-pub(super) fn obstacle(name: &str, arguments: &str) -> Option<String> {
-    // An MPI library starts one daemon per host. A local daemon is executed directly, while a
-    // remote one appears in the arguments of `ssh` or a similar program.
-    let is_started_remotely = |daemon: &Daemon| {
-        name != daemon.name
-            && arguments.contains(daemon.name)
-            && arguments.contains(daemon.address_option)
-    };
-    let cause = if DAEMONS.iter().any(is_started_remotely) {
-        "starts MPI ranks on another host"
-    } else if name == "srun" {
-        "starts tasks or MPI ranks outside the job with srun"
-    } else {
-        return None;
-    };
-    Some(format!(
-        "{cause}; MPI across hosts is not supported, so start all ranks on one host with \
-         'mpirun -np N'"
-    ))
+/// The commands of Slurm, PBS, LSF, Grid Engine and Cray systems that start the tasks of a job.
+const TASK_LAUNCHERS: [&str; 7] = [
+    "srun",
+    "pbsdsh",
+    "pbs_tmrsh",
+    "blaunch",
+    "jsrun",
+    "qrsh",
+    "aprun",
+];
+/// The subcommands of Docker's client that make its daemon run a program.
+const DOCKER_COMMANDS: [&str; 4] = ["run", "start", "exec", "compose"];
+/// The commands that ask a scheduler, a service manager or another host to run a program.
+const REQUESTERS: [&str; 9] = [
+    "sbatch",
+    "salloc",
+    "qsub",
+    "bsub",
+    "condor_submit",
+    "at",
+    "systemd-run",
+    "ssh",
+    "rsh",
+];
+/// With one of these as its only argument, a command merely prints a text.
+const INFORMATIVE_OPTIONS: [&str; 5] = ["--help", "--usage", "--version", "-V", "--mpi=list"];
+
+/// A command that starts work outside the job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Command {
+    /// Any command that starts the daemon of an MPI library on another host.
+    RemoteRanks,
+    TaskLauncher,
+    Docker,
+    Requester,
+}
+
+impl Command {
+    /// Classifies the program with the file `name` and its `arguments`. Returns `None` if it is not
+    /// known to start anything outside the job.
+    fn recognize(name: &str, arguments: &[&str]) -> Option<Self> {
+        let mentions = |text| arguments.iter().any(|it| it.contains(text));
+        // An MPI library starts one daemon per host. A local daemon is executed directly, while a
+        // remote one appears in the arguments of `ssh` or a similar program.
+        let is_started_remotely = |daemon: &Daemon| {
+            name != daemon.name && mentions(daemon.name) && mentions(daemon.address_option)
+        };
+        if matches!(arguments, [option] if INFORMATIVE_OPTIONS.contains(option)) {
+            None
+        } else if DAEMONS.iter().any(is_started_remotely) {
+            Some(Self::RemoteRanks)
+        } else if TASK_LAUNCHERS.contains(&name) {
+            Some(Self::TaskLauncher)
+        } else if name == "docker" && arguments.iter().any(|it| DOCKER_COMMANDS.contains(it)) {
+            Some(Self::Docker)
+        } else if REQUESTERS.contains(&name) {
+            Some(Self::Requester)
+        } else {
+            None
+        }
+    }
+
+    fn work(self) -> OutsideWork {
+        match self {
+            Self::RemoteRanks | Self::TaskLauncher | Self::Docker => OutsideWork::Tasks,
+            Self::Requester => OutsideWork::Request,
+        }
+    }
+
+    /// Returns why the command `name` prevents checkpoints, phrased to follow "the program".
+    fn obstacle(self, name: &str) -> Option<String> {
+        const MPI_REMEDY: &str = "MPI across hosts is not supported, so start all ranks on one \
+                                  host with 'mpirun -np N'";
+        match self {
+            Self::RemoteRanks => Some(format!("starts MPI ranks on another host; {MPI_REMEDY}")),
+            Self::TaskLauncher => Some(format!(
+                "starts tasks outside the job with {name}; start a single task without {name}; \
+                 {MPI_REMEDY}"
+            )),
+            Self::Docker => Some(
+                "runs a container in Docker's daemon, which Plurix can neither checkpoint nor roll \
+                 back; use 'apptainer exec docker://IMAGE', or run Plurix inside the container"
+                    .to_owned(),
+            ),
+            Self::Requester => None,
+        }
+    }
+}
+
+impl ProcessTree {
+    /// Recognizes interpreters and commands that start work outside the job, after process `pid`
+    /// has executed a program. The program's `stack`, if available, is a faster source of its
+    /// arguments than `/proc`.
+    ///
+    /// # Errors
+    /// If the command cannot be recorded, in which case it must not run.
+    pub(super) fn recognize_command(
+        &mut self,
+        pid: Pid,
+        stack: Option<&InitialStack>,
+    ) -> Result<()> {
+        let line = match stack.and_then(InitialStack::command_line) {
+            Some(line) => String::from_utf8_lossy(line).into_owned(),
+            None => procfs::read_text(pid, "cmdline").unwrap_or_default(),
+        };
+        let (path, arguments) = line.split_once('\0').unwrap_or_default();
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let arguments = Vec::from_iter(arguments.split_terminator('\0'));
+
+        let task = self.tasks.get(pid);
+        task.expect_script(name, &arguments);
+        let Some(command) = Command::recognize(name, &arguments) else {
+            return Ok(());
+        };
+        if let Some(obstacle) = command.obstacle(name) {
+            task.obstacle = Some(obstacle);
+        }
+        let line = [&[name], &arguments[..]].concat().join(" ");
+        let recorder = &self.files.recorder;
+        Ok(recorder.record_outside_command(command.work(), &line)?)
+    }
+
+    /// Returns a warning if a restored process is in the middle of a request for work outside the
+    /// job. Its record precedes the checkpoint, so the rollback has not reported it.
+    pub(super) fn warn_of_unfinished_request(&self) -> Option<String> {
+        let name = self.processes.by_id.values().find_map(|process| {
+            let name = Path::new(&process.executable.path).file_name()?.to_str()?;
+            REQUESTERS.contains(&name).then_some(name)
+        })?;
+        Some(format!(
+            "{name} was running at the checkpoint, so its work outside the job may be repeated"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_are_classified_by_name_and_arguments() {
+        use Command::*;
+        for (line, expected) in [
+            ("srun -n 1 ./step", Some(TaskLauncher)),
+            ("srun ./step --version", Some(TaskLauncher)),
+            ("srun --version", None),
+            ("echo srun", None),
+            ("sbatch next.sh", Some(Requester)),
+            ("ssh node1 ./step", Some(Requester)),
+            ("ssh node1 orted -mca orte_hnp_uri 1.0", Some(RemoteRanks)),
+            ("orted -mca orte_hnp_uri 1.0", None),
+            ("docker run image", Some(Docker)),
+            ("docker images", None),
+        ] {
+            let words = Vec::from_iter(line.split(' '));
+            assert_eq!(
+                Command::recognize(words[0], &words[1..]),
+                expected,
+                "{line}"
+            );
+        }
+    }
 }

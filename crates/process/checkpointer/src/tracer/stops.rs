@@ -232,7 +232,7 @@ impl ProcessTree {
                 None
             }
         };
-        self.tasks.get(pid).recognize_command(stack.as_ref());
+        self.recognize_command(pid, stack.as_ref())?;
         self.tasks.resume(pid, NO_SIGNAL)
     }
 

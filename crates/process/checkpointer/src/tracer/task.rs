@@ -25,18 +25,17 @@
 
 use std::ops::Range;
 
+use super::Tracee;
 use super::interrupted_calls::TimedWait;
 use super::proc_stat::StatText;
 use super::script_copy::Script;
 use super::short_transfer::Transfer;
 use super::translation::Translated;
 use super::vdso_exit::Backoff;
-use super::{InitialStack, Tracee, mpi_launch};
 use crate::arch::Registers;
-use crate::container::{is_contained, runtimes};
+use crate::container::is_contained;
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
-use crate::procfs;
 use crate::sys::abi::Rseq;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::signal_bit;
@@ -96,22 +95,11 @@ impl Task {
             || self.is_opening_stat
     }
 
-    /// Recognizes interpreters and launches outside the job, after this thread has executed a
-    /// program. The program's `stack`, if available, is a faster source of its arguments.
-    pub(super) fn recognize_command(&mut self, stack: Option<&InitialStack>) {
-        let line = match stack.and_then(InitialStack::command_line) {
-            Some(line) => String::from_utf8_lossy(line).into_owned(),
-            None => procfs::read_text(self.id.pid, "cmdline").unwrap_or_default(),
-        };
-        let (path, arguments) = line.split_once('\0').unwrap_or_default();
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let words = Vec::from_iter(arguments.split_terminator('\0'));
+    /// Prepares to redirect the opening of its script, if the program `name` that this thread has
+    /// just executed with `arguments` is an interpreter.
+    pub(super) fn expect_script(&mut self, name: &str, arguments: &[&str]) {
         // A container cannot open the tracer's copy of a script.
-        self.script = Script::for_command(name, &words).filter(|_| !is_contained(self.id.tid));
-        let obstacle = mpi_launch::obstacle(name, arguments);
-        if let Some(obstacle) = obstacle.or_else(|| runtimes::obstacle(name, &words)) {
-            self.obstacle = Some(obstacle);
-        }
+        self.script = Script::for_command(name, arguments).filter(|_| !is_contained(self.id.tid));
     }
 
     /// Records the effect of the thread's successful `call` of `rseq(2)`.

@@ -44,7 +44,7 @@ impl Catalog {
             Note::Relocated(relocation) => self.apply_relocation(relocation),
             // These files were in `TMPDIR` at the job's first start.
             Note::Staged(names) => self.unlisted = names.clone(),
-            Note::WritesLost => {}
+            Note::WritesLost | Note::OutsideCommand(_) => {}
         }
     }
 

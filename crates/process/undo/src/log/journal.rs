@@ -29,7 +29,7 @@ use crate::stat::{MILLISECOND, SECOND, Time, now};
 use crate::{Durability, Error, Host, Result, Root, arch, lock, random};
 
 /// Raise the version when any type in a [`Record`] changes.
-const FORMAT: Format = Format::new("undo record", 7);
+const FORMAT: Format = Format::new("undo record", 8);
 /// A batch ends with the record that reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
 /// Duration of a lazy lease and of an ordinary one, in addition to the time for some syncs.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::Extent;
+use crate::outside_commands::OutsideCommand;
 use crate::stat::{Attributes, Time, Version};
 use crate::{Creation, FileId, Location, inventory};
 
@@ -138,6 +139,8 @@ pub(crate) enum Note {
     Staged(inventory::Names),
     /// A file server has rejected granted writes, possibly because of the space of backups.
     WritesLost,
+    /// The job is about to start work that no rollback can undo.
+    OutsideCommand(OutsideCommand),
 }
 
 /// Returns the 64-bit FNV-1a hash of `name`, which is the same in all builds.

@@ -46,7 +46,7 @@ use crate::shared_paths::{SharedPaths, summarize};
 use crate::warnings::name_first;
 use crate::{
     Error, FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Recorder, Result, Root,
-    Snapshot, backup, nfs,
+    Snapshot, backup, nfs, outside_commands,
 };
 use conflict_plan::Plan;
 use scan::Scan;
@@ -86,8 +86,9 @@ impl Files {
     /// names its temporary directories.
     ///
     /// # Errors
-    /// [`Error::Incompatible`] if this host does not see the files, or if other processes have
-    /// changed them. The files are then unchanged.
+    /// [`Error::Incompatible`] if this host does not see the files, if other processes have
+    /// changed them, or if the program would repeat [tasks outside the job](crate::OutsideWork).
+    /// The files are then unchanged.
     pub fn roll_back(
         root: Root,
         host: Arc<dyn Host>,
@@ -126,6 +127,7 @@ impl Files {
         // Undo the logged changes, and then restore the files whose contents the checkpoint has.
         let old_root_path = root.path();
         let (log, mut recovery) = undo_with_retries(&context, open)?;
+        outside_commands::warn(&context, &log.notes);
         let mut restored_root = root.clone();
         if let Some(checkpoint) = checkpoint {
             // A shell may have truncated the files on standard output and standard error.
@@ -426,6 +428,7 @@ fn read_log(context: &Context<'_>) -> Result<Log> {
                     their old contents; start over with a new --dir";
         return Err(Error::Incompatible(text.to_owned()));
     }
+    outside_commands::check(context, &log.notes)?;
     // The user may have renamed the files on standard output and standard error since.
     log.add_present_output_names(context.root);
     Ok(log)
