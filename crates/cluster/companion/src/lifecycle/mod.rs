@@ -39,6 +39,8 @@ const CACHE_BYTES: u64 = 2 << 20;
 /// exits. The process must have only one thread.
 pub fn run_companion() -> ! {
     exit_on_panic();
+    // This must precede the first thread, which entering the namespaces may start.
+    plurix::use_one_arena();
     plurix::report_stop_signals();
     let mut stage = Stage::Starting;
     match run(&mut stage) {
@@ -65,7 +67,6 @@ fn run(stage: &mut Stage) -> Result<()> {
     let namespaces = plurix_checkpointer::enter_namespaces(environment.parent, isolation)?;
     let start = Instant::now();
     raise_descriptor_limit()?;
-    plurix::use_one_arena();
 
     let job_number = environment.job;
     let slot = environment.slot;

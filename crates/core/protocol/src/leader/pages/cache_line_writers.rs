@@ -17,7 +17,9 @@ struct Writers {
     touched: bool,
     /// The last commit that wrote all cache lines, which supersedes older entries of `last`.
     whole: CommitNumber,
-    last: Box<[CommitNumber; CACHE_LINES_PER_PAGE]>,
+    /// Stored inline, because small allocations among the page frames would keep the allocator from
+    /// returning discarded frames to the system.
+    last: [CommitNumber; CACHE_LINES_PER_PAGE],
     /// The page's version when tracking began, which stands in for all earlier writers.
     baseline: CommitNumber,
 }
@@ -39,12 +41,11 @@ impl CacheLineWriters {
     /// Allocates a slot for `page`. Returns the slot and the page that was evicted from it, if any.
     pub(crate) fn allocate(&mut self, page: PageNumber) -> (u32, Option<PageNumber>) {
         if self.slots.len() < self.capacity {
-            let last = Box::new([CommitNumber(0); CACHE_LINES_PER_PAGE]);
             self.slots.push(Writers {
                 page,
                 touched: true,
                 whole: CommitNumber(0),
-                last,
+                last: [CommitNumber(0); CACHE_LINES_PER_PAGE],
                 baseline: CommitNumber(0),
             });
             return ((self.slots.len() - 1) as u32, None);

@@ -49,7 +49,7 @@ pub(in crate::tracer) struct OutputBuffer {
     words: SharedWords,
     /// The offset of the first record that the host does not have.
     delivered_end: u64,
-    /// The bytes of one record.
+    /// Holds the bytes of one record. It has the size of the longest so far.
     scratch: Vec<u8>,
     deadline: Option<Instant>,
 }
@@ -74,7 +74,7 @@ impl OutputBuffer {
             file,
             words,
             delivered_end: START,
-            scratch: vec![0; BYTES as usize],
+            scratch: Vec::new(),
             deadline: None,
         })
     }
@@ -183,6 +183,7 @@ impl OutputBuffer {
 
             // Copy the bytes out of the shared memory, where the program could still change them.
             let bytes_start = record_start + HEADER_BYTES;
+            self.scratch.resize(self.scratch.len().max(length), 0);
             self.words.read(bytes_start, &mut self.scratch[..length]);
             self.delivered_end = (bytes_start + length) as u64;
             host.write_output(stream, &self.scratch[..length], writers)?;
