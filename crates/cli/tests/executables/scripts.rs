@@ -1,7 +1,7 @@
 //! Scripts as jobs, and the reports of commands that cannot be protected.
 
 use super::{RESTORED, Sandbox};
-use crate::common::{assert_contains, concurrently};
+use crate::common::{assert_contains, concurrently, wait_until};
 
 const JOB: &str = "$PLURIX run --dir ../heap --checkpoint-interval 1h";
 
@@ -67,37 +67,41 @@ fn obstacles_are_reported_before_a_checkpoint_is_due() {
     });
 }
 
-/// Returns a script that runs a shell under the `name` of another program, between two hold points.
-fn script_with_command(name: &str) -> String {
-    let hold = |point| format!("echo point {point} >&2; until [ -e ../{point} ]; do :; done");
-    format!(
-        "cp /bin/sh ../{name}; exec {JOB} sh -c '{}; ../{name} -c \"echo ran >>log\"; {}'",
-        hold(1),
-        hold(2)
-    )
+/// Returns shell commands that wait at the hold point with this `number`.
+fn hold(number: u32) -> String {
+    format!("echo point {number} >&2; until [ -e ../{number} ]; do sleep 0.05; done")
 }
 
 #[test]
 fn a_rollback_names_the_requests_that_it_repeats() {
     let sandbox = Sandbox::new();
-    let mut run = sandbox.start(&script_with_command("sbatch"));
+    // The open file prevents the early checkpoint.
+    let request = "exec 9</proc/self/fdinfo/0; ../sbatch next";
+    let (before, after) = (hold(1), hold(2));
+    let mut run = sandbox.start(&format!(
+        "cp /bin/true ../sbatch; exec {JOB} sh -c '{before}; {request}; {after}'"
+    ));
     run.wait_for_log("point 1");
     run.checkpoint_and_release();
     run.wait_for_log("point 2");
-    let warning = "may still be running: `sbatch -c echo ran >>log`";
+    let warning = "may still be running: `sbatch next`";
     run.kill_and_finish().assert_fails(0, warning);
 }
 
 #[test]
 fn tasks_outside_the_job_are_repeated_only_on_request() {
     let sandbox = Sandbox::new();
-    let mut run = sandbox.start(&script_with_command("srun"));
+    let (before, during) = (hold(1), hold(2));
+    let mut run = sandbox.start(&format!(
+        "(echo '#!/usr/bin/env sh'; echo '{during}') >../srun; chmod +x ../srun
+        exec {JOB} sh -c '{before}; ../srun step; :'"
+    ));
     run.wait_for_log("point 1");
     run.checkpoint_and_release();
     run.wait_for_log("point 2");
     assert!(run.kill_program());
     let refused = run.finish();
-    refused.assert_fails(1, "outside the job: `srun -c echo ran >>log`");
+    refused.assert_fails(1, "outside the job: `srun step`");
     refused.assert_logs(RESTORED, false);
 
     sandbox.release(2);
@@ -109,12 +113,16 @@ fn tasks_outside_the_job_are_repeated_only_on_request() {
 }
 
 #[test]
-fn a_command_before_the_checkpoint_does_not_affect_a_rollback() {
+fn an_early_checkpoint_follows_tasks_outside_the_job() {
     let sandbox = Sandbox::new();
-    sandbox.release(1);
-    let mut run = sandbox.start(&script_with_command("srun"));
-    run.wait_for_log("point 2");
+    let (before, after) = (hold(1), hold(2));
+    let mut run = sandbox.start(&format!(
+        "cp /bin/true ../srun; exec {JOB} sh -c '{before}; ../srun step; {after}'"
+    ));
+    run.wait_for_log("point 1");
     run.checkpoint_and_release();
+    run.wait_for_log("point 2");
+    wait_until("an early checkpoint", || run.checkpoints() >= 2);
     let outcome = run.kill_and_finish();
     outcome.assert_fails(0, RESTORED);
     outcome.assert_logs("may repeat", false);

@@ -35,6 +35,7 @@ pub(crate) struct OutsideCommand {
 
 impl Recorder {
     /// Records durably that the job is about to start `work` with the given command `line`.
+    /// Also requests an early checkpoint, after which no rollback repeats the command.
     ///
     /// # Errors
     /// After any error, the command must not run.
@@ -43,6 +44,7 @@ impl Recorder {
         let line = abbreviate(line);
         let note = Note::OutsideCommand(OutsideCommand { work, line });
         self.journal.append(&Record::Note(note));
+        self.state().other_writers.needs_checkpoint = true;
         self.journal.sync().map(drop)
     }
 }
@@ -67,9 +69,9 @@ pub(crate) fn check(context: &Context<'_>, notes: &[Note]) -> Result<()> {
         return Ok(());
     }
     Err(Error::Incompatible(format!(
-        "the job is not restored, because it would repeat a command whose tasks run outside the \
-         job: {}; Plurix can neither end those tasks nor undo their changes; make sure that they \
-         have ended, delete their partial results, and run `{} --on-conflict keep`",
+        "a rollback would repeat a command whose tasks run outside the job: {}; Plurix can neither \
+         end those tasks nor undo their changes; make sure that they have ended, delete their \
+         partial results, and run `{} --on-conflict keep`",
         summarize(&commands),
         context.policy.resume_command()
     )))

@@ -69,6 +69,13 @@ impl InitialStack {
         Some(&self.bytes[first..end])
     }
 
+    /// Returns the path that the process has passed to `execve`, if it is valid UTF-8.
+    pub(super) fn executed_path(&self) -> Option<&str> {
+        let start = self.offset_of(self.auxiliary_value(libc::AT_EXECFN)?)?;
+        let terminator = self.offset_after_string(start)? - 1;
+        str::from_utf8(&self.bytes[start..terminator]).ok()
+    }
+
     /// Returns the value of `key`, such as `AT_BASE`, in the auxiliary vector.
     pub(crate) fn auxiliary_value(&self, key: u64) -> Option<u64> {
         self.word(self.index_of_value(key)?)
@@ -133,6 +140,7 @@ mod tests {
         let stack = InitialStack::parse(START, [example(), vec![1; 64]].concat()).unwrap();
         assert_eq!(stack.end(), START + example().len() as u64);
         assert_eq!(stack.command_line(), Some(&b"sh\0\0"[..]));
+        assert_eq!(stack.executed_path(), Some("/bin/sh"));
         assert_eq!(stack.auxiliary_value(AT_BASE), Some(77));
         assert_eq!(stack.auxiliary_address(AT_BASE), Some(START + 7 * 8));
         assert_eq!(stack.auxiliary_value(AT_PHDR), None);

@@ -138,7 +138,7 @@ impl ProcessTree {
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
         tree.finish_setup(launch, Start::Fresh)?;
-        tree.recognize_command(pid, None)?;
+        tree.recognize_command(pid, &launch.name.to_string_lossy(), None)?;
         tree.tasks.resume(pid, 0)?;
         Ok(tree)
     }

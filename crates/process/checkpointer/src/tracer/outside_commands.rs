@@ -64,8 +64,15 @@ const REQUESTERS: [&str; 9] = [
     "ssh",
     "rsh",
 ];
-/// With one of these as its only argument, a command merely prints a text.
-const INFORMATIVE_OPTIONS: [&str; 5] = ["--help", "--usage", "--version", "-V", "--mpi=list"];
+/// With one of these as its first argument, a command merely prints a text.
+const INFORMATIVE_OPTIONS: [&str; 6] = [
+    "--help",
+    "--usage",
+    "--version",
+    "-V",
+    "--mpi=list",
+    "--test-only",
+];
 
 /// A command that starts work outside the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,13 +94,13 @@ impl Command {
         let is_started_remotely = |daemon: &Daemon| {
             name != daemon.name && mentions(daemon.name) && mentions(daemon.address_option)
         };
-        if matches!(arguments, [option] if INFORMATIVE_OPTIONS.contains(option)) {
+        if matches!(arguments, [option, ..] if INFORMATIVE_OPTIONS.contains(option)) {
             None
         } else if DAEMONS.iter().any(is_started_remotely) {
             Some(Self::RemoteRanks)
         } else if TASK_LAUNCHERS.contains(&name) {
             Some(Self::TaskLauncher)
-        } else if name == "docker" && arguments.iter().any(|it| DOCKER_COMMANDS.contains(it)) {
+        } else if name == "docker" && runs_container(arguments) {
             Some(Self::Docker)
         } else if REQUESTERS.contains(&name) {
             Some(Self::Requester)
@@ -129,35 +136,64 @@ impl Command {
     }
 }
 
+/// Returns whether Docker's client makes its daemon run a program if it gets these `arguments`.
+fn runs_container(arguments: &[&str]) -> bool {
+    let is_command = |word: &&str| DOCKER_COMMANDS.contains(word);
+    match arguments {
+        ["container", command, ..] => is_command(command),
+        // Global options may have values, so any later word could be the command.
+        [option, rest @ ..] if option.starts_with('-') => rest.iter().any(is_command),
+        _ => arguments.first().is_some_and(is_command),
+    }
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
+}
+
+/// Returns the command that has started a process with the command line `words`, as its caller has
+/// written it. For a script, whose `executed_path` follows its interpreter and at most one option,
+/// that omits the interpreter. Many sites replace `srun` and `sbatch` by scripts.
+fn without_interpreter<'a>(words: &'a [&'a str], executed_path: &str) -> &'a [&'a str] {
+    let is_executed = |word: &&str| file_name(word) == file_name(executed_path);
+    let start = words.iter().take(3).position(is_executed);
+    &words[start.unwrap_or(0)..]
+}
+
 impl ProcessTree {
     /// Recognizes interpreters and commands that start work outside the job, after process `pid`
-    /// has executed a program. The program's `stack`, if available, is a faster source of its
-    /// arguments than `/proc`.
+    /// has executed the file at `executed_path`. The program's `stack`, if available, is a faster
+    /// source of its arguments than `/proc`.
     ///
     /// # Errors
     /// If the command cannot be recorded, in which case it must not run.
     pub(super) fn recognize_command(
         &mut self,
         pid: Pid,
+        executed_path: &str,
         stack: Option<&InitialStack>,
     ) -> Result<()> {
         let line = match stack.and_then(InitialStack::command_line) {
             Some(line) => String::from_utf8_lossy(line).into_owned(),
             None => procfs::read_text(pid, "cmdline").unwrap_or_default(),
         };
-        let (path, arguments) = line.split_once('\0').unwrap_or_default();
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let arguments = Vec::from_iter(arguments.split_terminator('\0'));
-
+        let words = Vec::from_iter(line.split_terminator('\0'));
         let task = self.tasks.get(pid);
-        task.expect_script(name, &arguments);
-        let Some(command) = Command::recognize(name, &arguments) else {
+        if let [program, arguments @ ..] = &words[..] {
+            task.expect_script(file_name(program), arguments);
+        }
+
+        let [path, arguments @ ..] = without_interpreter(&words, executed_path) else {
+            return Ok(());
+        };
+        let name = file_name(path);
+        let Some(command) = Command::recognize(name, arguments) else {
             return Ok(());
         };
         if let Some(obstacle) = command.obstacle(name) {
             task.obstacle = Some(obstacle);
         }
-        let line = [&[name], &arguments[..]].concat().join(" ");
+        let line = [&[name], arguments].concat().join(" ");
         let recorder = &self.files.recorder;
         Ok(recorder.record_outside_command(command.work(), &line)?)
     }
@@ -192,7 +228,10 @@ mod tests {
             ("ssh node1 orted -mca orte_hnp_uri 1.0", Some(RemoteRanks)),
             ("orted -mca orte_hnp_uri 1.0", None),
             ("docker run image", Some(Docker)),
-            ("docker images", None),
+            ("docker -H host container exec name", Some(Docker)),
+            ("docker container start name", Some(Docker)),
+            ("docker build -t run .", None),
+            ("srun --test-only ./step", None),
         ] {
             let words = Vec::from_iter(line.split(' '));
             assert_eq!(
@@ -200,6 +239,20 @@ mod tests {
                 expected,
                 "{line}"
             );
+        }
+    }
+
+    #[test]
+    fn a_script_counts_as_the_command() {
+        for (line, executed_path, expected) in [
+            ("/bin/sh -e /opt/srun a", "/opt/srun", "/opt/srun a"),
+            ("srun srun", "/usr/bin/srun", "srun srun"),
+            ("cat srun", "/usr/bin/cat", "cat srun"),
+            ("srun a", "/dev/fd/3", "srun a"),
+        ] {
+            let words = Vec::from_iter(line.split(' '));
+            let command = without_interpreter(&words, executed_path);
+            assert_eq!(command.join(" "), expected);
         }
     }
 }

@@ -232,7 +232,8 @@ impl ProcessTree {
                 None
             }
         };
-        self.recognize_command(pid, stack.as_ref())?;
+        let executed_path = stack.as_ref().and_then(InitialStack::executed_path);
+        self.recognize_command(pid, executed_path.unwrap_or_default(), stack.as_ref())?;
         self.tasks.resume(pid, NO_SIGNAL)
     }
 
