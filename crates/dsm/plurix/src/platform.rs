@@ -15,6 +15,7 @@
 //! deterministic simulator implements its own platform, so that it can inject faults into the
 //! unmodified driver, allocator and task queue.
 
+use std::cell::Cell;
 use std::fmt;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Weak;
@@ -136,6 +137,9 @@ pub fn until_tick(period: Duration) -> Duration {
 pub struct Service {
     pub(crate) session: Weak<dyn ServiceTarget>,
     pub(crate) period: Duration,
+    /// Whether the station retains its writes, as far as the service has last seen. The program's
+    /// thread often drives the session, so this must be correct from the start.
+    pub(crate) is_retaining: Cell<bool>,
 }
 
 /// The session that a [`Service`] polls.
@@ -157,16 +161,25 @@ impl Service {
         self.session.upgrade().is_some_and(|session| session.poll())
     }
 
-    /// Waits until the next poll is due. `is_retaining` is the state between two calls.
-    pub(crate) fn pause(&self, is_retaining: &mut bool) {
+    /// Returns the time until the next poll is due, and a socket whose input makes it due earlier.
+    fn next_pause(&self) -> (Duration, Option<OwnedFd>) {
         let recalls = self.session.upgrade().and_then(|session| session.recalls());
-        let socket;
-        (*is_retaining, socket) = recalls.unwrap_or((*is_retaining, None));
-        match (socket, Timespec::try_from(RECALL_PERIOD)) {
+        let (is_retaining, socket) = recalls.unwrap_or((self.is_retaining.get(), None));
+        self.is_retaining.set(is_retaining);
+        if is_retaining {
+            (RECALL_PERIOD, socket)
+        } else {
+            (until_tick(self.period), None)
+        }
+    }
+
+    /// Waits until the next poll is due.
+    pub(crate) fn pause(&self) {
+        let (time, socket) = self.next_pause();
+        match (socket, Timespec::try_from(time)) {
             // An error only ends the pause early.
             (Some(it), Ok(time)) => _ = poll(&mut [PollFd::new(&it, PollFlags::IN)], Some(&time)),
-            _ if *is_retaining => std::thread::park_timeout(RECALL_PERIOD),
-            _ => std::thread::park_timeout(until_tick(self.period)),
+            _ => std::thread::park_timeout(time),
         }
     }
 }

@@ -76,10 +76,7 @@ impl Platform for OsPlatform {
 
     fn start_service(&mut self, service: Service) -> std::io::Result<Option<JoinHandle<()>>> {
         let thread = std::thread::Builder::new().name("plurix-service".to_owned());
-        let serve = move || {
-            let mut is_retaining = false;
-            driver_lock::run_service(|| service.pause(&mut is_retaining), || service.poll());
-        };
+        let serve = move || driver_lock::run_service(|| service.pause(), || service.poll());
         thread.spawn(serve).map(Some)
     }
 }

@@ -137,9 +137,14 @@ impl Station {
         let memory = memory.ok_or(ErrorKind::Reservation { available, needed })?;
         let random_state = driver.machine.incarnation().unwrap_or_default().0 | 1;
         let period = period.min(SERVICE_PERIOD.max(driver.failure_timeout() / 16));
+        let is_retaining = driver.machine.retains_writes().into();
         let shared = Arc::new(Shared::new(driver));
         let session: Weak<dyn ServiceTarget> = Arc::<Shared>::downgrade(&shared);
-        let service = Service { session, period };
+        let service = Service {
+            session,
+            period,
+            is_retaining,
+        };
         let service = shared.driver().platform.start_service(service);
         let mut station = Self {
             pages: memory,
