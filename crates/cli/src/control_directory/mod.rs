@@ -25,7 +25,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use plurix::envelope::Format;
 use plurix::private;
-use plurix_launcher::directory_lease::CONTROL_DIRECTORY;
+use plurix_launcher::directory_lease::{self, CONTROL_DIRECTORY};
 use rustix::fs::OFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -135,6 +135,7 @@ impl Directory {
     /// an update.
     pub(crate) fn record(&self) -> anyhow::Result<Record> {
         plurix_launcher::version::check(&self.dir)?;
+        self.wait_for_first_record();
         let start = Instant::now();
         let first = self.load_record()?;
         let mut record = first.clone();
@@ -157,6 +158,18 @@ impl Directory {
             record = self.load_record()?;
         }
         Ok(record)
+    }
+
+    /// Waits briefly if a run has reserved the directory, but has not published a record yet. Its
+    /// program may already be running, because the two start concurrently.
+    fn wait_for_first_record(&self) {
+        let start = Instant::now();
+        while !self.path(STATUS.0).exists()
+            && directory_lease::holders(&self.dir) > 0
+            && start.elapsed() < UPDATE_PERIOD
+        {
+            std::thread::sleep(POLL_PERIOD);
+        }
     }
 
     /// Reads the record as it is stored, and explains a missing one.

@@ -524,7 +524,8 @@ fn lease_files(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
 }
 
 /// Returns the number of lease files in `dir`, or 0 if it cannot be read.
-pub(crate) fn holders(dir: &Path) -> usize {
+#[must_use]
+pub fn holders(dir: &Path) -> usize {
     lease_files(dir, 0).map_or(0, |(own, others)| own.len() + others.len())
 }
 
