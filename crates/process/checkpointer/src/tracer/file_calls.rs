@@ -42,17 +42,6 @@ impl ProcessTree {
         call: &Syscall,
         action: impl FnOnce(&Recorder, &mut Thread<'_>) -> Result<Outcome> + Send + 'static,
     ) -> Result<Outcome> {
-        let work = self.recording_work(tracee, call, action);
-        self.run_on_io_thread(tracee, call.number, work)
-    }
-
-    /// Returns work that runs `action` with the undo log and a description of `tracee`.
-    fn recording_work(
-        &mut self,
-        tracee: Tracee,
-        call: &Syscall,
-        action: impl FnOnce(&Recorder, &mut Thread<'_>) -> Result<Outcome> + Send + 'static,
-    ) -> Work {
         let recorder = Arc::clone(&self.files.recorder);
         // The descriptor that a `write` or a variant of it writes to. For a splice, `action`
         // replaces this value, and other calls do not use it.
@@ -63,7 +52,7 @@ impl ProcessTree {
         let same_rights = self.same_rights_cache(tracee);
 
         // `execute` lets the stopped thread make its call, and returns the result.
-        Box::new(move |execute| {
+        let work: Work = Box::new(move |execute| {
             let mut thread = Thread {
                 tid: tracee.tid,
                 descriptor,
@@ -72,7 +61,8 @@ impl ProcessTree {
                 execute,
             };
             action(&recorder, &mut thread)
-        })
+        });
+        self.run_on_io_thread(tracee, call.number, work)
     }
 
     /// Returns the cell that caches whether `tracee` has the tracer's rights to files. Only then
@@ -187,33 +177,15 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         };
         if stat.is_file() {
-            return self.write_file(tracee, call, write, stat.id);
+            return self.record_on_io_thread(tracee, call, |recorder, thread| {
+                Ok(recorder.perform(thread, &Operation::Write(write))?)
+            });
         }
         match self.stream_of(stat.id) {
             // A write at an offset is left to the kernel, which rejects it for a pipe or a
             // terminal.
             Some(stream) if write.offset.is_none() => self.relay(host, write, stream),
             _ => Ok(Outcome::Proceed),
-        }
-    }
-
-    /// Records and performs a `write` to the regular file `id`.
-    fn write_file(
-        &mut self,
-        tracee: Tracee,
-        call: &Syscall,
-        write: Write,
-        id: FileId,
-    ) -> Result<Outcome> {
-        // Handing a write over to an I/O thread takes longer than copying it to the page cache.
-        let is_quick = self.io_threads.is_idle() && self.files.recorder.is_quick_write(&write, id);
-        let work = self.recording_work(tracee, call, |recorder, thread| {
-            Ok(recorder.perform(thread, &Operation::Write(write))?)
-        });
-        if is_quick {
-            self.run_on_main_thread(tracee, work)
-        } else {
-            self.run_on_io_thread(tracee, call.number, work)
         }
     }
 

@@ -1,6 +1,5 @@
 //! Serves system calls that need file I/O on other threads, so that the tracer never waits for a
-//! disk, a file server, or the job's own FUSE server. The tracer itself makes only those writes
-//! that [merely copy a few bytes](plurix_undo::Recorder::is_quick_write) to the page cache.
+//! disk, a file server, or the job's own FUSE server.
 //!
 //! The calling thread stays *parked* at its stop meanwhile. Only the tracer may resume it.
 //! The *work* for a call ends with an `Outcome`, which determines how that thread continues.
@@ -286,7 +285,7 @@ impl ProcessTree {
     }
 
     /// Runs the `work` for a system call of `tracee` without an I/O thread.
-    pub(super) fn run_on_main_thread(&mut self, tracee: Tracee, work: Work) -> Result<Outcome> {
+    fn run_on_main_thread(&mut self, tracee: Tracee, work: Work) -> Result<Outcome> {
         // Avoid a deadlock: the work may wait for another call in progress, which in turn waits for
         // the tracer.
         if !self.io_threads.is_idle() {

@@ -236,11 +236,6 @@ impl GrantTable {
         &self.words[word as usize]
     }
 
-    /// Returns whether no grant may be used until the lease has been checked again.
-    pub(crate) fn is_expired(&self) -> bool {
-        arch::cycles() >= self.header(Header::Expiry).load(Acquire)
-    }
-
     pub(crate) fn slot(&self, index: usize) -> Slot<'_> {
         Slot(&self.words[slot::START + index * slot::WORDS..][..slot::WORDS])
     }

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::Duration;
 
-use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::fs::OFlags;
 
 use super::Recorder;
 use super::contents::Target;
@@ -23,12 +23,10 @@ use crate::log::change_set::Node;
 use crate::log::grant_table::{RANGES_MAX, Slot, SlotGuard};
 use crate::log::record::Event;
 use crate::nfs::FileSystem;
-use crate::{Error, FileId, GrantTable, RangeSet, Result, Stat, Write, lock, procfs, slot};
+use crate::{Error, FileId, GrantTable, RangeSet, Result, Stat, lock, procfs, slot};
 
 /// Maximum time to wait for a thread's write. The thread may itself be waiting for the caller.
 const LOCK_TIMEOUT: Duration = Duration::from_micros(500);
-/// Maximum size of a [quick write](Recorder::is_quick_write). It is the usual buffer of `stdio`.
-const QUICK_BYTES_MAX: u64 = 4096;
 
 /// The bytes of a file that a grant covers, and why they need no request.
 #[derive(Debug, PartialEq, Eq)]
@@ -156,26 +154,6 @@ impl Recorder {
     /// Returns the table of grants. A thread that follows its rules may write without a request.
     pub fn grant_table(&self) -> &std::sync::Arc<GrantTable> {
         &self.journal.table
-    }
-
-    /// Returns whether [`perform`](Self::perform) would normally only copy a few bytes to the page
-    /// cache for this `write` to file `id`, and wait neither for the log nor for a file server.
-    ///
-    /// That holds for a small write to a local file that has a valid grant, unless it may overwrite
-    /// old bytes. Such requests come from short-lived processes, which have no fast path.
-    pub fn is_quick_write(&self, write: &Write, id: FileId) -> bool {
-        let Some(grant) = self.journal.table.slots_of(id).next() else {
-            return false;
-        };
-        let is_granted = grant.has_flag(slot::IS_ENABLED) && !self.journal.table.is_expired();
-        let is_local = self.state().file_systems.get(&id.device) == Some(&FileSystem::Local);
-        if !is_granted || !is_local || write.length > QUICK_BYTES_MAX || write.flags != 0 {
-            return false;
-        }
-        fcntl_getfl(&write.file).is_ok_and(|flags| {
-            let waits_for_disk = flags.intersects(OFlags::SYNC | OFlags::DIRECT);
-            !waits_for_disk && (flags.contains(OFlags::APPEND) || grant.has_flag(slot::IS_NEW))
-        })
     }
 
     /// Returns whether files on `device` can get grants at present.

@@ -11,15 +11,13 @@ mod model;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 
 use libc::{O_APPEND, O_CREAT};
 use plurix_wire::envelope::FormatError;
 
-use crate::log::grant_table::Header;
 use crate::log::record::Record;
 use crate::recorder::FORFEITED_NODES_MAX;
-use crate::{Durability, Error, FileId, Files, Host as _, OnConflict, Operation};
+use crate::{Durability, Error, FileId, Files, Host as _, OnConflict};
 use calls::Call;
 use job::{Job, contains, tree};
 
@@ -44,32 +42,6 @@ fn records_and_markers_of_another_version_are_refused() {
             job.roll_back(),
             Err(Error::Format(FormatError::Version { found: 99, .. }))
         ));
-    }
-}
-
-#[test]
-fn only_a_small_granted_write_that_saves_no_old_bytes_is_quick() {
-    use Call::{Open, Write};
-    let is_quick = |job: &Job, call: Call| {
-        let Some(Operation::Write(write)) = call.prepare(&job.work, job.open.as_ref()) else {
-            unreachable!("a file is open");
-        };
-        let (recorder, id) = (job.recorder(), FileId::of(&write.file.metadata().unwrap()));
-        // A pause of this test must not make the grant expire.
-        let expiry = recorder.grant_table().header(Header::Expiry);
-        expiry.store(u64::MAX, Ordering::Release);
-        recorder.is_quick_write(&write, id)
-    };
-    let (append, overwrite) = (Write(None, 10, 0), Write(Some(0), 10, 0));
-    for (open, is_new) in [(Open("a", 0), false), (Open("c", O_CREAT), true)] {
-        let mut job = Job::start(0);
-        job.run([open]);
-        assert!(!is_quick(&job, append), "there is no grant yet");
-        job.become_lazy();
-        job.run([append]);
-        assert!(is_quick(&job, append));
-        assert_eq!(is_quick(&job, overwrite), is_new);
-        assert!(!is_quick(&job, Write(None, 1 << 20, 0)));
     }
 }
 
