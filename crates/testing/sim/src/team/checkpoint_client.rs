@@ -5,11 +5,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 
+use plurix_memory::{Mechanism, View};
 use plurix_protocol::team::{
     BarrierKind, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
     CheckpointRequest, LinkId,
 };
 use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::PAGE_BYTES;
 use plurix_wire::frame::Message;
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::team_checkpoint::{
@@ -413,9 +415,13 @@ impl World {
             if unchanged.is_empty() {
                 continue;
             }
-            let Some(view) = station.peer.view_mut().recycle(&unchanged) else {
-                continue;
-            };
+            // A view cannot be recycled while the application has a handle.
+            let placeholder = View::reserve(PAGE_BYTES as u64, Some(Mechanism::Emulated));
+            station.memory = placeholder
+                .expect("an emulated view needs no system calls")
+                .handle();
+            let view = station.peer.view_mut().recycle(&unchanged);
+            let view = view.expect("an emulated view without handles can be recycled");
             let pages: Vec<_> = unchanged
                 .iter()
                 .flat_map(|it| view.copy_retained(*it))
