@@ -41,6 +41,8 @@ pub(crate) struct Endpoint {
     pub(super) address: Address,
     /// The incarnation that joined the team. Later incarnations of this station are fenced.
     pub(crate) incarnation: Incarnation,
+    /// The [attempt](Epoch::attempt) after the latest one in which this station has connected.
+    next_attempt: u64,
 }
 
 impl Endpoint {
@@ -88,7 +90,19 @@ impl Endpoint {
             address: address.with_default_host(host),
             listener,
             incarnation,
+            next_attempt: 0,
         })
+    }
+
+    /// Publishes this endpoint in the team's record. Returns the epoch once the team is complete.
+    fn register(&self, station: &mut Station, team: &TeamOptions) -> Result<Option<Epoch>> {
+        record::register(
+            station,
+            team,
+            &self.address,
+            self.incarnation,
+            self.next_attempt,
+        )
     }
 
     /// Makes the endpoint reachable from `other`, a station on another host.
@@ -104,7 +118,10 @@ impl Endpoint {
             self.address = address.with_default_host(host);
         } else {
             let any_port = SocketAddr::new(host, 0).into();
-            *self = Self::bind(station, &any_port, host, self.incarnation)?;
+            *self = Self {
+                next_attempt: self.next_attempt,
+                ..Self::bind(station, &any_port, host, self.incarnation)?
+            };
         }
         match self.address.is_local() {
             true => Err(TeamError::UnreachableAddress(self.address.clone()).into()),
@@ -169,6 +186,7 @@ pub(crate) fn connect(
             Err(error) => return Err(error),
         }
     };
+    endpoint.next_attempt = epoch.attempt + 1;
     let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
     // Checkpoints require a reachable page server.
     let options = team.checkpoints.filter(|_| station.route.is_some());
@@ -213,7 +231,7 @@ fn try_connect(
         station.latest()?;
         watchdog.check_connecting(connected)?;
         station.transaction(|tx| (team.check_tasks)(tx, team.stations))?;
-        let current = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+        let current = endpoint.register(station, team)?;
         Ok(current.as_ref() == Some(&epoch))
     };
     Ok(mesh.connect_all(is_current)?.map(|links| (epoch, links)))
@@ -265,12 +283,12 @@ fn await_epoch(
 ) -> Result<Epoch> {
     let mut warnings = Warnings::new(station.watch_session(), &team.name);
     loop {
-        let mut epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+        let mut epoch = endpoint.register(station, team)?;
         if epoch.is_none() {
             // `register` returns `None` whenever it writes this station's entry, even if that
             // completes the team. Check again now, because no further commit may arrive to end the
             // wait below.
-            epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+            epoch = endpoint.register(station, team)?;
         }
         if let Some(epoch) = epoch {
             let mut addresses = epoch.addresses.iter();
@@ -300,6 +318,36 @@ mod tests {
     use super::*;
 
     #[test]
+    fn team_forms_again_only_once_all_stations_have_left_its_epoch() {
+        let ([mut first, mut second], _cluster) = crate::test_support::stations();
+        let team = &TeamOptions::new("team").stations(2);
+        let enter = |station: &mut Station| {
+            let fingerprint = record::fingerprint::Fingerprint {
+                team: 0,
+                process: 0,
+            };
+            record::lifecycle::enter(station, team, fingerprint).unwrap();
+            Endpoint::open(station, team).unwrap()
+        };
+        let (mut early, mut late) = (enter(&mut first), enter(&mut second));
+        let former = std::thread::scope(|scope| {
+            scope.spawn(|| connect(&mut second, team, &mut late).unwrap());
+            connect(&mut first, team, &mut early).unwrap().1
+        });
+
+        // The first call may write the station's entry, and then returns no epoch in any case.
+        let poll = |station: &mut Station, endpoint: &Endpoint| {
+            station.latest().unwrap();
+            endpoint.register(station, team).unwrap();
+            endpoint.register(station, team).unwrap().map(|it| it.id)
+        };
+        assert_eq!(poll(&mut first, &early), None);
+        let next = poll(&mut second, &late).unwrap();
+        assert_ne!(next, former.id);
+        assert_eq!(poll(&mut first, &early), Some(next));
+    }
+
+    #[test]
     fn team_forms_although_a_failed_station_has_left_an_unusable_address() {
         let ([mut failed, mut first, mut second], _cluster) = crate::test_support::stations();
         let team = &TeamOptions::new("team").stations(2);
@@ -309,7 +357,7 @@ mod tests {
         };
         record::lifecycle::enter(&mut failed, team, fingerprint).unwrap();
         let (address, incarnation) = ("192.0.2.1:1".parse().unwrap(), failed.incarnation());
-        record::register(&mut failed, team, &address, incarnation).unwrap();
+        record::register(&mut failed, team, &address, incarnation, 0).unwrap();
         let join = |station: &mut Station| {
             record::lifecycle::enter(station, team, fingerprint)?;
             connect(station, team, &mut Endpoint::open(station, team)?)

@@ -29,6 +29,8 @@ pub(super) const PREFIX: &str = "team/";
 struct Slot {
     /// The incarnation that holds the rank, or zero.
     incarnation: u64,
+    /// The [attempt](Epoch::attempt) that the station has joined.
+    attempt: u64,
     address_bytes: u64,
     address: [u8; ADDRESS_BYTES_MAX],
 }
@@ -55,8 +57,14 @@ struct Record {
 pub(super) struct Epoch {
     /// This station's rank in the epoch. Ranks are renumbered when the team shrinks.
     pub(super) rank: u16,
-    /// Identifies the epoch. It is a hash of the stations' incarnations.
+    /// Identifies the epoch. It is a hash of the attempt and of the stations' incarnations.
     pub(super) id: u64,
+    /// Counts the attempts to form the team. A station that leaves an epoch starts the next
+    /// attempt, which is complete only when all stations have joined it.
+    ///
+    /// A station could otherwise connect to a peer that still has a closed connection of the former
+    /// epoch. That peer would fail, close the new connection, and pass the problem on forever.
+    pub(super) attempt: u64,
     pub(super) addresses: Vec<Address>,
     /// The incarnation of each station, by rank.
     pub(super) incarnations: Vec<Incarnation>,
@@ -157,13 +165,15 @@ fn is_alive(tx: &Transaction<'_>, incarnation: u64) -> bool {
     incarnation != 0 && tx.is_alive(Incarnation(incarnation))
 }
 
-/// Registers this station under a vacant rank, or updates its address. Returns the membership epoch
-/// once the team is complete.
+/// Registers this station under a vacant rank, or updates its address. It joins the latest attempt
+/// to form the team, or starts `attempt_min` if that is later. Returns the membership epoch once
+/// the team is complete.
 pub(super) fn register(
     station: &mut Station,
     team: &TeamOptions,
     address: &Address,
     incarnation: Incarnation,
+    attempt_min: u64,
 ) -> Result<Option<Epoch>> {
     let text = address.to_string();
     if text.len() > ADDRESS_BYTES_MAX {
@@ -172,9 +182,13 @@ pub(super) fn register(
     station.transaction(|tx| {
         fence(tx, incarnation)?;
         let (record, incarnations, rank, has_rank) = find_rank(tx, team)?;
-        let slot = &tx.get(tx.get(record)?.slots)?[rank];
-        if !has_rank || slot.address_bytes == 0 || address_of(slot)? != *address {
+        let slots = tx.get(tx.get(record)?.slots)?;
+        let attempts = slots.iter().map(|slot| slot.attempt);
+        let attempt = attempts.fold(attempt_min, u64::max);
+        let has_joined = |slot: &Slot| slot.address_bytes != 0 && slot.attempt == attempt;
+        if !has_rank || !has_joined(&slots[rank]) || address_of(&slots[rank])? != *address {
             let mut slot = Slot::new_zeroed();
+            slot.attempt = attempt;
             slot.incarnation = tx.incarnation().0;
             slot.address_bytes = text.len() as u64;
             slot.address[..text.len()].copy_from_slice(text.as_bytes());
@@ -192,9 +206,8 @@ pub(super) fn register(
         if live.len() < incarnations.len() && !may_shrink {
             return Ok(None);
         }
-        let slots = tx.get(tx.get(record)?.slots)?;
         let slots = live.iter().map(|at| &slots[*at]);
-        if slots.clone().any(|slot| slot.address_bytes == 0) {
+        if !slots.clone().all(has_joined) {
             return Ok(None);
         }
         let addresses = slots.clone().map(address_of).collect::<Result<_>>()?;
@@ -202,7 +215,8 @@ pub(super) fn register(
         let mix = |hash: u64, member: &Incarnation| (hash ^ member.0).wrapping_mul(FNV_PRIME);
         Ok(Some(Epoch {
             rank: live.iter().filter(|at| **at < rank).count() as u16,
-            id: members.iter().fold(FNV_OFFSET, mix),
+            id: members.iter().fold(FNV_OFFSET, mix) ^ attempt,
+            attempt,
             addresses,
             team: lifecycle::id(tx, &team.name)?.or_corrupt("team")?,
             incarnations: members,
