@@ -309,17 +309,17 @@ fn checkpoint_that_needs_a_lost_shard_is_rejected() {
 }
 
 #[test]
-fn stations_are_asked_to_rewrite_the_rest_of_a_mostly_superseded_shard() {
+fn stations_are_asked_to_rewrite_the_rest_of_a_half_superseded_shard() {
     let mut fixture = Fixture::on_hosts(&[0]);
     fixture.commit_pages(1, 0, 16);
-    assert_eq!(fixture.commit_pages(2, 0, 11), committed(2, 2));
+    assert_eq!(fixture.commit_pages(2, 0, 7), committed(2, 2));
     let expected = TeamCheckpointResponse::Committed {
         ordinal: 3,
         number: CommitNumber(3),
-        rewrite: vec![PageRange::new(PageNumber(12), 4)],
+        rewrite: vec![PageRange::new(PageNumber(8), 8)],
     };
-    assert_eq!(fixture.commit_pages(3, 11, 12), [expected]);
-    assert_eq!(fixture.commit_pages(4, 12, 16), committed(4, 4));
+    assert_eq!(fixture.commit_pages(3, 7, 8), [expected]);
+    assert_eq!(fixture.commit_pages(4, 8, 16), committed(4, 4));
     fixture.begin_shard(0, 5, incremental(4), 5);
     assert_eq!(fixture.retained(), [2, 3, 4]);
 }

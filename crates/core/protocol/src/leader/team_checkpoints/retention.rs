@@ -18,8 +18,9 @@ use super::catalog::Catalog;
 use crate::ConnectionId;
 use crate::leader::context::Context;
 
-/// A shard is compacted when at most this fraction of its pages is live.
-const LIVE_FRACTION_MIN: u64 = 4;
+/// A shard is compacted when at most this fraction of its pages is live. Compaction then never
+/// copies more than it frees, and the shards take at most twice the space of their live pages.
+const LIVE_FRACTION_MIN: u64 = 2;
 /// That happens only while the team has a superseded page for this many live ones. A few cold pages
 /// would otherwise move on forever, because each shard that takes them is soon superseded too.
 const LIVE_PER_SUPERSEDED_MAX: u64 = 2;
