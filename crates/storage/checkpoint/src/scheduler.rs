@@ -104,7 +104,12 @@ impl Scheduler {
     }
 
     /// Returns the figures that `plurix cluster status` shows, or `None` without a policy.
+    ///
+    /// A client that sees them relies on its next request being served. The result is therefore
+    /// also `None` before the first call of [`on_request`](Self::on_request), which ignores all
+    /// requests so far.
     pub fn timing(&self, pages: u64) -> Option<CheckpointTiming> {
+        self.seen_request?;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let interval = self.interval(pages)?;
         Some(CheckpointTiming {
@@ -214,6 +219,7 @@ mod tests {
     fn only_a_later_committed_checkpoint_serves_a_request() {
         let mut scheduler = Scheduler::new(Some(CheckpointPolicy::every(Duration::MAX)));
         let state = |it: &Scheduler| (it.is_due(0), it.timing(0).unwrap().served_request);
+        assert!(scheduler.timing(0).is_none(), "a request would be ignored");
         scheduler.on_request(4);
         assert_eq!(state(&scheduler), (false, 0));
         let earlier = scheduler.begin(0);
