@@ -4,10 +4,10 @@
 //! cost of earlier checkpoints. A [`ConnectedClient`] uploads the pages to the shard stores, has
 //! the leader commit them, and loads them again after a failure. The caller supplies the pages.
 
+mod bulk_reads;
 mod client;
 mod connector;
 mod cost;
-mod local_reads;
 mod mailbox;
 mod policy;
 mod scheduler;

@@ -8,7 +8,7 @@ use plurix_net::{Connection, NetError};
 use plurix_protocol::team::{CheckpointClient, Lane, LinkId};
 use plurix_wire::message::shards::{StoreAddress, StoreRequest};
 
-use crate::local_reads::LocalLink;
+use crate::bulk_reads::BulkLink;
 use crate::{CheckpointConnector, Mailbox};
 
 /// The connections that a [`CheckpointClient`] has opened.
@@ -21,9 +21,9 @@ pub(super) struct StoreLinks {
 enum Link {
     /// Has the requests to send once the connection is established.
     Connecting(Receiver<Link>, Vec<StoreRequest>),
+    /// The main lane, which the checkpoint thread drives itself.
     Open(Box<Connection>),
-    /// A bulk lane to a store on this host.
-    Local(LocalLink),
+    Bulk(BulkLink),
     /// The client has not been notified of this error yet.
     Failed(String),
 }
@@ -43,7 +43,7 @@ impl StoreLinks {
     pub(super) fn connections(&self) -> impl Iterator<Item = &Connection> {
         self.links.values().filter_map(|link| match link {
             Link::Open(connection) => Some(&**connection),
-            Link::Connecting(..) | Link::Local(_) | Link::Failed(_) => None,
+            Link::Connecting(..) | Link::Bulk(_) | Link::Failed(_) => None,
         })
     }
 
@@ -54,7 +54,7 @@ impl StoreLinks {
                 (queued.iter()).any(|request| matches!(request, StoreRequest::Begin(_)))
             }
             Link::Open(connection) => connection.is_sending(),
-            Link::Local(_) => false,
+            Link::Bulk(_) => false,
             Link::Failed(_) => true,
         })
     }
@@ -75,12 +75,12 @@ impl StoreLinks {
                 mailbox.wake();
             };
             match route.connect_to_store(&to, client) {
-                Ok(connection) if connection.is_local() && lane != Lane::Main => {
-                    let (link, reader) = LocalLink::new();
-                    complete(Link::Local(link));
-                    reader.run(connection, &mailbox);
+                Ok(connection) if lane == Lane::Main => complete(Link::Open(Box::new(connection))),
+                Ok(connection) => {
+                    let (link, reader) = BulkLink::new(mailbox.clone());
+                    complete(Link::Bulk(link));
+                    reader.run(connection);
                 }
-                Ok(connection) => complete(Link::Open(Box::new(connection))),
                 Err(error) => complete(Link::Failed(error.to_string())),
             }
         });
@@ -131,7 +131,7 @@ impl Link {
                     *self = Self::Failed(error.to_string());
                 }
             }
-            Self::Local(link) => link.send(request),
+            Self::Bulk(link) => link.send(request),
             Self::Failed(_) => {}
         }
     }
@@ -147,7 +147,7 @@ impl Link {
             *self = connected;
             queued.into_iter().for_each(|request| self.send(request));
         }
-        if let Self::Local(link) = self {
+        if let Self::Bulk(link) = self {
             let response = link.next()?;
             let has_received = response.is_some();
             if let Some(response) = response {

@@ -37,6 +37,7 @@ fn settings() -> CheckpointClientSettings {
         size: 4,
         host: host('a'),
         failure_timeout: Span(TIMEOUT),
+        bulk_lanes: 4,
         published: Vec::new(),
         digest: None,
     }

@@ -45,6 +45,7 @@ impl Station {
                 size: 1,
                 host: plurix_net::host_id(),
                 failure_timeout: session.failure_timeout(),
+                bulk_lanes: bulk_lanes(),
                 published: Vec::new(),
                 digest: None,
             },
@@ -52,4 +53,11 @@ impl Station {
             delay: Duration::ZERO,
         })
     }
+}
+
+/// Returns the number of connections over which this process reads from each store. Each has a
+/// thread on both sides, and a few are needed to keep a disk busy.
+fn bulk_lanes() -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores / 4).clamp(4, 16)
 }

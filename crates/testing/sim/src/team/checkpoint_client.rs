@@ -74,6 +74,7 @@ impl Checkpointing {
             size: plan.stations as u16,
             host: HostId(rank.0.into()),
             failure_timeout: plan.store_timeout(),
+            bulk_lanes: 4,
             published: plan.checkpoints.published.clone(),
             digest: plan.snoop.as_ref().map(|_| digest as _),
         };

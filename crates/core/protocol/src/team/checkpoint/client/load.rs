@@ -27,9 +27,6 @@ use crate::{Span, Time};
 
 /// Maximum number of pages of a load that uses the [main lane](Lane::Main).
 const SMALL_LOAD_PAGES: u32 = 64;
-/// Number of [bulk lanes](Lane::Bulk) to each store. They keep its disk busy while it verifies and
-/// sends earlier pages.
-const BULK_LANES: usize = 4;
 /// Number of times per failure timeout that the leader is asked for the holders of a shard.
 const LOCATES_PER_TIMEOUT: u64 = 16;
 /// Number of failure timeouts without a successful read after which the station gives up.
@@ -232,5 +229,6 @@ fn choose_holder<'a>(holders: &'a [Holder], first: PageRange, links: &Links) -> 
         Some(local) => (local, stripe),
         None => (&holders[stripe % holders.len()], stripe / holders.len()),
     };
-    (holder, Lane::Bulk(index_at_holder % BULK_LANES))
+    let lane = index_at_holder % links.settings.bulk_lanes;
+    (holder, Lane::Bulk(lane))
 }

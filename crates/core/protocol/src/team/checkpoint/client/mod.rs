@@ -129,6 +129,9 @@ pub struct CheckpointClientSettings {
     pub host: HostId,
     /// The cluster's failure timeout, from which the timeouts of the stores are derived.
     pub failure_timeout: Span,
+    /// Number of [bulk lanes](Lane::Bulk) to each store, which must not be zero. They keep its disk
+    /// busy while it verifies and sends earlier pages.
+    pub bulk_lanes: usize,
     /// Pages that are also sent to the leader, so that they are visible in the heap.
     pub published: Vec<PageRange>,
     /// The digest function, if the page servers snoop. Digests are then sent before pages.
