@@ -28,8 +28,9 @@ pub fn check(dir: &Path) -> Result<()> {
     let path = dir.join(VERSION_FILE);
     let mut bytes = Vec::new();
     match private::open(&path).and_then(|mut file| file.read_to_end(&mut bytes)) {
-        // There is no version file. If `dir` itself is missing or inaccessible, the caller reports
-        // that.
+        // The error decides, not a second look: another host may have written the file since.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        // `dir` itself is inaccessible, which the caller reports.
         Err(_) if path.symlink_metadata().is_err() => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
