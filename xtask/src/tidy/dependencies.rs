@@ -43,7 +43,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix"),
     ("companion", "undo checkpointer plurix jobs"),
-    ("launcher", "plurix jobs companion netns"),
+    ("launcher", "plurix jobs companion netns sys"),
+    ("srun", "sys"),
     ("trace", "plurix"),
     ("apps", "plurix jobs trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.
@@ -52,7 +53,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("compare", "estimate netns"),
     (
         "cli",
-        "plurix jobs launcher companion netns apps backup compare estimate trace",
+        "plurix jobs launcher companion srun netns apps backup compare estimate trace",
     ),
     // Examples may use only the public API.
     ("examples", "plurix"),

@@ -68,6 +68,8 @@ const CLI_LAYERS: &[&str] = &[
     "progress_bar",
     "table",
     "timeline",
+    // The stand-in, which runs inside a job.
+    "srun",
     // What several commands share.
     "client",
     "reporter",

@@ -12,12 +12,14 @@
 //! - [`DeferredFree`]: deletion of files without waiting for the disk.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
 //! - [`exit_immediately`]: process exit without exit handlers.
+//! - [`withhold_descriptors_from_children`]: close-on-exec for inherited descriptors.
 //! - [`report_stop_signals`]: survival of a SIGTERM that is meant for the whole job.
 //! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
 
 pub mod cgroup;
 mod deferred_free;
 mod exit;
+mod inherited;
 mod locked_file;
 mod malloc_tuning;
 mod mapped_file;
@@ -35,6 +37,7 @@ pub mod userfault;
 
 pub use deferred_free::{DeferredFree, is_local_file_system};
 pub use exit::exit_immediately;
+pub use inherited::withhold_descriptors_from_children;
 pub use locked_file::LockedFile;
 pub use malloc_tuning::{
     PeriodicRelease, release_freed_memory, retain_freed_memory, use_one_arena,

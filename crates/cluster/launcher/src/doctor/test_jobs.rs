@@ -83,6 +83,8 @@ impl Workspace {
         command.env_clear().env("TMPDIR", std::env::temp_dir());
         command.current_dir(self.work_dir()).stdin(Stdio::null());
         command.stdout(Stdio::null()).stderr(log.try_clone()?);
+        // The job would depend on the files behind them, such as this executable on a remote host.
+        plurix_sys::withhold_descriptors_from_children()?;
         let mut child = command.spawn()?;
 
         let expected_code = match ending {
