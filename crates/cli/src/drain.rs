@@ -11,7 +11,7 @@ use plurix_launcher::cluster::Cluster;
 use plurix_launcher::hosts::drain_and_add;
 
 use crate::client::args::SecurityArgs;
-use crate::control_directory::{recorded_hosts, recorded_ssh};
+use crate::control_directory::{recorded_ssh, stored_record};
 use crate::units::parse_duration;
 use crate::{Exit, output};
 
@@ -117,7 +117,7 @@ pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
     // Some of the recorded hosts may have been drained or lost.
     let runs_job =
         |it: &String| it != host && drain_and_add::locate(it, dir, resize.ssh.clone()).is_ok();
-    let recorded = || recorded_hosts(dir).into_iter().find(runs_job);
+    let recorded = || stored_record(dir).hosts.into_iter().find(runs_job);
     let via = options.via.clone().or_else(recorded).with_context(|| {
         let dir = dir.display();
         format!("found no host that runs a job in {dir}; name one with --via")

@@ -33,6 +33,7 @@ mod restore;
 mod restore_point;
 mod run;
 mod server_settings;
+mod srun;
 mod table;
 mod test_team;
 mod timeline;
@@ -86,14 +87,21 @@ const EXIT_BROKEN_PIPE: u8 = 141;
 /// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
 
-/// Parses the command line and executes the command, unless this process is a job's worker.
+/// Parses the command line and executes the command, unless this process is a part of a job.
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
-    let first_argument = std::env::args_os().nth(1);
-    if first_argument.is_some_and(|it| it == plurix_jobs::unmodified::COMPANION_COMMAND) {
-        logging::LogArgs::from_environment().init();
-        signals::survive_warning_signals();
-        executable::unmodified::run_companion();
+    let arguments = Vec::from_iter(std::env::args_os());
+    match arguments.get(1).and_then(|it| it.to_str()) {
+        Some(plurix_jobs::unmodified::COMPANION_COMMAND) => {
+            logging::LogArgs::from_environment().init();
+            signals::survive_warning_signals();
+            executable::unmodified::run_companion();
+        }
+        Some(plurix_companion::SRUN_COMMAND) => return srun::run(&arguments[2..]),
+        Some(plurix_srun::HELPER_COMMAND) => {
+            return plurix_srun::run_helper(&arguments[2..]).into();
+        }
+        _ => {}
     }
     let (command, logging, matches) = match arguments::parse(std::env::args_os()) {
         Ok(parsed) => parsed,
@@ -141,8 +149,6 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
         Ok(exit) => exit.into(),
         Err(error) if is_broken_pipe(&error) => ExitCode::from(EXIT_BROKEN_PIPE),
         Err(error) => {
-            // The run that holds the job's directory may have written to the same file.
-            let _ = rustix::fs::seek(std::io::stderr(), rustix::fs::SeekFrom::End(0));
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
             if is_usage_error(&error) {
                 ExitCode::from(EXIT_USAGE)

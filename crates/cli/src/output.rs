@@ -9,8 +9,8 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::AsFd;
+use std::io::{self, IoSlice, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use rustix::fs::FileType;
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 use serde::Serialize;
 
 use crate::Exit;
@@ -181,9 +181,35 @@ fn eprint_verbatim(text: impl Display) {
 }
 
 fn write_stderr(text: impl Display) {
-    // Ignore write errors: the reader may have closed the pipe.
     // A single write keeps the line together if a job writes to the same file.
-    let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
+    let line = format!("{text}\n");
+    let mut stderr = io::stderr().lock();
+    let appended = append_to_file(stderr.as_fd(), line.as_bytes()).unwrap_or(0);
+    // Ignore write errors: the reader may have closed the pipe.
+    let _ = stderr.write_all(&line.as_bytes()[appended..]);
+}
+
+/// Writes `bytes` at the end of a regular file, whatever the offset of `stream` is. Returns the
+/// number of bytes written, and fails for a pipe or a terminal.
+///
+/// A plain write could overwrite a job's output: the job may have moved the shared offset, or may
+/// write the file through the descriptor of an earlier run.
+fn append_to_file(stream: BorrowedFd<'_>, bytes: &[u8]) -> rustix::io::Result<usize> {
+    /// Makes `pwritev2` advance the descriptor's offset, which any other value leaves unchanged.
+    const OWN_OFFSET: u64 = u64::MAX;
+    let stat = rustix::fs::fstat(stream)?;
+    if !FileType::from_raw_mode(stat.st_mode).is_file() {
+        return Err(Errno::SPIPE);
+    }
+    // A writer at the end continues after the new bytes. Any other keeps its position.
+    let is_at_end = rustix::fs::tell(stream)? >= stat.st_size as u64;
+    let offset = if is_at_end { OWN_OFFSET } else { 0 };
+    rustix::io::pwritev2(
+        stream,
+        &[IoSlice::new(bytes)],
+        offset,
+        ReadWriteFlags::APPEND,
+    )
 }
 
 /// Writer that prints each `write` call as one line on standard error. Used by the logger.
@@ -213,4 +239,25 @@ pub(crate) fn print_result<T: Serialize>(
         print_text(result);
     }
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Seek as _, SeekFrom};
+
+    use super::*;
+
+    #[test]
+    fn a_message_neither_overwrites_output_nor_is_overwritten() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(b"header 0\n").unwrap();
+        append_to_file(file.as_fd(), b"first\n").unwrap();
+        file.write_all(b"body\n").unwrap();
+        file.seek(SeekFrom::Start(7)).unwrap();
+        append_to_file(file.as_fd(), b"second\n").unwrap();
+        file.write_all(b"1").unwrap();
+        file.rewind().unwrap();
+        let contents = io::read_to_string(file).unwrap();
+        assert_eq!(contents, "header 1\nfirst\nbody\nsecond\n");
+    }
 }

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use clap::Args;
 use crossterm::cursor::MoveTo;
 use crossterm::terminal::{Clear, ClearType};
+use plurix::DistributionStats;
 use serde::Serialize;
 
 use super::QueryArgs;
@@ -60,6 +61,7 @@ impl Summary {
         // Only the job's runs need these fields, so the JSON output omits them.
         record.answers.clear();
         record.execution = None;
+        record.has_succeeded_while_stopping = false;
 
         let dir = quote(directory.dir.as_os_str());
         let (cause, remedy) = find_problem(&record, &dir).unzip();
@@ -130,6 +132,9 @@ impl Summary {
         rows.push(("state", describe_state(record)));
         if !record.processes.is_empty() {
             rows.push(("processes", describe_processes(&record.processes)));
+        }
+        if let Some(distribution) = &record.distribution {
+            rows.push(("speedup", describe_speedup(distribution, record.state)));
         }
         let mut work = format_span(record.work_ms);
         if !self.is_protected && record.state != State::Finished {
@@ -218,6 +223,22 @@ fn describe_processes(processes: &[Process]) -> String {
     };
     let memory = format_bytes(processes.iter().map(|it| it.resident_bytes).sum());
     format!("{count}{more}, using {memory} of memory")
+}
+
+/// Describes what a job in `state` has gained from running its threads on several stations.
+fn describe_speedup(distribution: &DistributionStats, state: State) -> String {
+    let factor = f64::from(distribution.speed_percent) / 100.0;
+    let speed = format!("{factor:.1} times the speed of one station");
+    let gain = match &distribution.bottleneck {
+        None => format!("about {speed}"),
+        // The estimate understates a loss, because the CPU time of page faults counts as work.
+        Some(bottleneck) => format!("none (at most {speed}), because {bottleneck}"),
+    };
+    match (state, distribution.stations) {
+        (State::Running, 1) => format!("{gain}; the threads now run on one station"),
+        (State::Running, count) => format!("{gain}; the threads now run on {count} stations"),
+        _ => gain,
+    }
 }
 
 /// Returns why a job is not protected, and what the user can do.

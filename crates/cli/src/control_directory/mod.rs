@@ -220,12 +220,12 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     private::open(path)?.read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// Returns the hosts of the job in `dir`, or none if this host cannot read its record.
-pub(crate) fn recorded_hosts(dir: &Path) -> Vec<String> {
+/// Returns the stored record of the job in `dir`, or an empty one if this host cannot read it.
+pub(crate) fn stored_record(dir: &Path) -> Record {
     let directory = Directory {
         dir: dir.to_owned(),
     };
-    directory.load::<Record>(STATUS).unwrap_or_default().hosts
+    directory.load(STATUS).unwrap_or_default()
 }
 
 /// Returns the `--ssh` option of the job in `dir`, if it has one and this host can read it.

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::time::UNIX_EPOCH;
 
-use plurix::{CheckpointTiming, Transfer};
+use plurix::{CheckpointTiming, DistributionStats, Transfer};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
@@ -116,6 +116,10 @@ pub(crate) struct Execution {
 pub(crate) struct Record {
     pub(crate) state: State,
     pub(crate) exit_code: Option<i32>,
+    /// Whether the job has succeeded, but its run has also received a stop signal. The sender of
+    /// the signal, such as `timeout` or a scheduler, counts that run as failed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_succeeded_while_stopping: bool,
     pub(crate) error: Option<String>,
     pub(crate) command: String,
     pub(crate) owner: Owner,
@@ -144,6 +148,8 @@ pub(crate) struct Record {
     pub(crate) recoveries: u64,
     pub(crate) repeated_ms: u64,
     pub(crate) processes: Vec<Process>,
+    /// What the latest execution has gained from several stations, if it may use them.
+    pub(crate) distribution: Option<DistributionStats>,
     /// The size of the job's data on all hosts.
     pub(crate) stored_bytes: u64,
     /// The errors of this run's latest checkpoint requests, by their ids.
@@ -174,6 +180,7 @@ impl Record {
             at_risk_ms: previous.at_risk_ms,
             recoveries: previous.recoveries,
             repeated_ms: previous.repeated_ms,
+            distribution: previous.distribution,
             execution: previous.execution,
             next_sequence: previous.next_sequence,
             ..std::mem::take(self)

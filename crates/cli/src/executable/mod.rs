@@ -179,6 +179,7 @@ impl JobApp {
             unmodified.resume(station, number, &self.submission.directory)?;
         }
         if self.options.intent == Intent::Run
+            && !self.options.accepts_stored_result
             && let Some(earlier) = &original.reported_to
         {
             self.is_repetition = !Recipient::of_this_command().continues(earlier);
@@ -276,9 +277,6 @@ impl JobApp {
     /// exit with. That is never zero for a [stored result](stored_result) that may be out of date.
     fn report_exit_code(&mut self, station: &mut Station, exit_code: i32) -> plurix::Result<i32> {
         if self.is_repetition {
-            // The stored output may have been written through another descriptor for the same file,
-            // and the message must not overwrite it. This fails for a pipe or a terminal.
-            let _ = rustix::fs::seek(std::io::stderr(), rustix::fs::SeekFrom::End(0));
             eprint_line(
                 "error: the job had already finished, so the program has not run again, and its \
                  stored result may be out of date; use 'plurix clean' or a new --dir to run it \

@@ -29,6 +29,9 @@ pub(crate) struct Options {
     pub(crate) is_quiet: bool,
     #[arg(skip)]
     pub(crate) intent: Intent,
+    /// Set if the result of a finished job has not reached the caller of the previous run.
+    #[arg(skip)]
+    pub(crate) accepts_stored_result: bool,
     /// Receives a copy of the output, if the job has a directory.
     #[arg(skip)]
     pub(crate) tail: Option<OutputTail>,

@@ -3,6 +3,8 @@
 //! Plurix does not know every file that a program has read, so it cannot prove that a stored result
 //! is still valid. `plurix run` therefore succeeds with a result only once. The exception is a
 //! requeued batch script, which repeats its finished steps on the way to the unfinished one.
+//!
+//! A run that has received a stop signal does not count, because its caller will retry it.
 
 use serde::{Deserialize, Serialize};
 

@@ -4,10 +4,12 @@
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clap::ArgMatches;
 use plurix::{CheckpointTiming, ProcessStats, StationStats, Status, Transfer};
+use plurix_launcher::signals::IS_STOPPING;
 use plurix_launcher::{Config, MemberId, Outcome, Recovery, Report, UserRequest};
 
 use super::options::{Options, explicit_args};
@@ -17,7 +19,7 @@ use super::requeue::Allocation;
 use crate::control_directory::record::{
     Event, Execution, Method, Record, SpentTime, State, describe_transfer, unix_ms,
 };
-use crate::control_directory::{Invocation, OutputTail, Publisher};
+use crate::control_directory::{Invocation, OutputTail, Publisher, stored_record};
 use crate::executable::{self, Intent, StartOptions};
 use crate::quoting::quote;
 use crate::units::format_span;
@@ -74,7 +76,7 @@ pub(super) struct JobMonitor {
 
 impl JobMonitor {
     /// Returns `None` if the run only discards the job. Connects `program` to the copy of its
-    /// output in the job's directory.
+    /// output in the job's directory, and tells it how the previous run has ended.
     pub(super) fn new(
         program: &mut executable::Options,
         options: &Options,
@@ -83,6 +85,8 @@ impl JobMonitor {
     ) -> Option<Self> {
         let tail = OutputTail::default();
         program.tail = options.dir.as_ref().map(|_| tail.clone());
+        let previous = options.dir.as_deref().map(stored_record);
+        program.accepts_stored_result = previous.is_some_and(|it| it.has_succeeded_while_stopping);
         let invocation = match program.intent {
             Intent::Run => Some(invocation(program, matches)),
             Intent::Resume => None,
@@ -232,6 +236,9 @@ impl JobMonitor {
             None
         };
         self.record.conflicts = program.conflicts;
+        if program.distribution.is_some() {
+            self.record.distribution = program.distribution;
+        }
         self.record.obstacle = program.obstacle.or(warning);
         self.on_transfer(program.transfer, now, view);
 
@@ -434,6 +441,8 @@ impl JobMonitor {
             ),
             Ok(Outcome::Finished(report)) => {
                 record.exit_code = report.exit_code;
+                record.has_succeeded_while_stopping =
+                    report.exit_code == Some(0) && IS_STOPPING.load(Ordering::Relaxed);
                 (State::Finished, None)
             }
             Ok(_) => (State::Stopped, None),

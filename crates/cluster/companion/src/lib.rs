@@ -43,7 +43,8 @@ pub use inherited_descriptors::InheritedDescriptors;
 pub use lifecycle::run_companion;
 pub use plurix_checkpointer::distributed::{Invalidation, RECORDING_VARIABLE, Record};
 pub use plurix_checkpointer::{
-    CpuFeatures, CpuLevel, OnConflict, Orphans, Policy, probe_host, redirect_stop_signals,
+    CpuFeatures, CpuLevel, OnConflict, Orphans, Policy, SRUN_COMMAND, execute_real_srun,
+    probe_host, redirect_stop_signals,
 };
 pub use streams::output_file::OutputAccess;
 

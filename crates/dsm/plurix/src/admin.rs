@@ -8,8 +8,8 @@ use plurix_net::{Address, Credentials, LeaderLocator, MAX_TIMEOUT, NetError};
 use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
 pub use plurix_wire::message::introspection::{
-    CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, ProcessStats, ProgramStats,
-    StationConflicts, StationStats, Transfer,
+    CacheLineConflicts, CheckpointTiming, Conflicts, DistributionStats, PageRangeInfo,
+    ProcessStats, ProgramStats, StationConflicts, StationStats, Transfer,
 };
 use plurix_wire::message::introspection::{Query, QueryResponse};
 use plurix_wire::message::shards::{StoreRequest, StoreResponse};

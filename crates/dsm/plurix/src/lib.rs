@@ -77,10 +77,10 @@ mod threading;
 mod transaction;
 
 pub use admin::{
-    CacheLineConflicts, CheckpointStatus, CheckpointTiming, Conflicts, LatencyHistogram,
-    PageRangeInfo, Percentiles, ProcessStats, ProgramStats, RaftRole, ServerStatus, ShardStatus,
-    StationConflicts, StationStats, StationStatus, Status, StoreStatus, Transfer, change_servers,
-    checkpoint, conflicts, drain_store, page_holders, shutdown, status,
+    CacheLineConflicts, CheckpointStatus, CheckpointTiming, Conflicts, DistributionStats,
+    LatencyHistogram, PageRangeInfo, Percentiles, ProcessStats, ProgramStats, RaftRole,
+    ServerStatus, ShardStatus, StationConflicts, StationStats, StationStatus, Status, StoreStatus,
+    Transfer, change_servers, checkpoint, conflicts, drain_store, page_holders, shutdown, status,
 };
 #[cfg(feature = "page-server")]
 pub use cluster::{Cluster, ClusterOptions};

@@ -55,4 +55,5 @@ pub use sys::descriptors::duplicate as duplicate_descriptor;
 pub use sys::namespaces::{Isolation, Namespaces, enter_namespaces};
 pub use sys::termination_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
+pub use tracer::srun::{SRUN_COMMAND, execute_real_srun};
 pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, Orphans, ProcessTree, Writers};

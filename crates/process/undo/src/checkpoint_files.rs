@@ -246,7 +246,9 @@ impl Files {
     ) -> Result<()> {
         self.save_mapped(mapped, previous, unchanged)?;
         // Keep a hard link to the write-ahead log of each open SQLite database.
-        catalog.retain_write_ahead_logs(&self.recorder)?;
+        catalog
+            .open_databases()
+            .retain_write_ahead_logs(&self.recorder)?;
         self.publish_root()
     }
 

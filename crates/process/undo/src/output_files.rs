@@ -8,17 +8,22 @@
 //! - A shell or a scheduler truncates them before it resumes the job. A checkpoint contains them,
 //!   and a restore [refills](refill) them.
 //! - A truncation while the job runs makes the job roll back, which refills them too.
+//!
+//! The size does not always reveal a truncation: the job's next write lands at its old offset, and
+//! leaves a hole before it. A *sentinel* reveals that. It is a recent byte of the file that is not
+//! zero, and that only a hole can turn into zero.
 
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::Mutex;
 
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::access::open;
+use crate::error::Context as _;
 use crate::log::journal::Journal;
-use crate::{Error, FileId, Host, Location, Result, Root, Stat, is_unlinked, procfs};
+use crate::{Error, FileId, Host, Location, Result, Root, Stat, is_unlinked, lock, procfs};
 
 /// Maximum size of an output file that checkpoints contain, in bytes.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
@@ -29,16 +34,26 @@ pub const MESSAGE_PREFIX: &str = "plurix: ";
 pub(crate) struct Output {
     pub(crate) id: FileId,
     file: File,
-    /// The file has at least this size, unless another process has truncated it.
-    least_size: AtomicU64,
+    /// A readable descriptor for the file, with an offset of its own.
+    reader: File,
+    expected: Mutex<Expected>,
+}
+
+/// What holds for an output file, unless another process has truncated it.
+#[derive(Debug, Default)]
+struct Expected {
+    least_size: u64,
+    /// The offset of the sentinel, or `None` if the job may overwrite it or none is known.
+    sentinel: Option<u64>,
 }
 
 impl Output {
     pub(crate) fn new(file: File) -> io::Result<Self> {
         Ok(Self {
             id: Stat::identify(&file)?.id,
+            reader: open(&procfs::path_of(&file), OFlags::RDONLY)?,
             file,
-            least_size: AtomicU64::new(0),
+            expected: Mutex::default(),
         })
     }
 
@@ -49,24 +64,32 @@ impl Output {
     }
 
     /// Detects whether another process has truncated this file. Fails with `WritesLost` if a
-    /// rollback can write the lost output again, and otherwise only warns.
+    /// rollback can write the lost output again, and otherwise only warns. The job must not write
+    /// the file meanwhile.
     pub(crate) fn check_not_truncated(
         &self,
         root: &Root,
         host: &dyn Host,
         journal: &Journal,
     ) -> Result<()> {
-        let Some(size) = self.detect_truncation() else {
+        if self.verify_and_advance() {
             return Ok(());
-        };
-        // The warning may go to this very file, so move the offset back to its end. If that fails,
-        // the warning merely follows a hole.
-        let _ = root.rewind_outputs(self.id, size);
+        }
+        // Report each truncation only once.
+        let expected = std::mem::take(&mut *lock(&self.expected));
         let name = root.describe(&self.location(root).unwrap_or_default());
         // Only warn in two cases. Truncating a file in append mode is deliberate log rotation, and
         // the checkpoints of a job that is not resumable do not contain the lost output.
         let is_rotated = fcntl_getfl(&self.file).is_ok_and(|flags| flags.contains(OFlags::APPEND));
-        if is_rotated || !host.is_resumable() {
+        let can_rewrite = !is_rotated && host.is_resumable();
+        if can_rewrite && expected.sentinel.is_some_and(|it| self.is_zero_at(it)) {
+            // A rollback would take the output after the hole for another writer's, and keep it.
+            self.truncate_at_hole().context("repair an output file")?;
+        }
+        // The warning may go to this very file, so move the offset back to its end. If that fails,
+        // the warning merely follows a hole.
+        let _ = Stat::of(&self.file).and_then(|it| root.rewind_outputs(self.id, it.version.size));
+        if !can_rewrite {
             host.warn(format!(
                 "{name} was truncated, and lacks earlier output of the job"
             ));
@@ -81,17 +104,55 @@ impl Output {
         Err(error)
     }
 
-    /// Returns the file's size if it is less than expected. That size is expected from then on, so
-    /// that each truncation is detected only once. An unknown size counts as not truncated.
-    fn detect_truncation(&self) -> Option<u64> {
-        let size = Stat::of(&self.file).ok()?.version.size;
-        let expected_size = self.least_size.fetch_min(size, Relaxed);
-        (size < expected_size).then_some(size)
+    /// Returns whether the file is as expected, or cannot be examined. If so, moves the sentinel to
+    /// its end, where a hole covers it even if another process has written a few lines since the
+    /// truncation. The job may append to the file meanwhile, but must not overwrite it.
+    pub(crate) fn verify_and_advance(&self) -> bool {
+        let mut expected = lock(&self.expected);
+        let Ok(Stat { version, .. }) = Stat::of(&self.file) else {
+            return true;
+        };
+        // Choose the new sentinel first, so that the old one reveals any truncation until then.
+        let last_offset = version.size.checked_sub(1);
+        let next_sentinel = last_offset.filter(|it| !self.is_zero_at(*it));
+        let has_hole = expected.sentinel.is_some_and(|it| self.is_zero_at(it));
+        if has_hole || version.size < expected.least_size {
+            return false;
+        }
+        expected.sentinel = next_sentinel.or(expected.sentinel);
+        true
     }
 
-    /// Notes the size that the job has given the file.
+    fn is_zero_at(&self, offset: u64) -> bool {
+        let mut byte = [0];
+        self.reader.read_exact_at(&mut byte, offset).is_ok() && byte == [0]
+    }
+
+    /// Removes the first zero byte and everything after it.
+    fn truncate_at_hole(&self) -> io::Result<()> {
+        (&self.reader).rewind()?;
+        let length_with_zero = BufReader::new(&self.reader).skip_until(0)?;
+        self.file.set_len(length_with_zero.saturating_sub(1) as u64)
+    }
+
+    /// Notes that the job is about to overwrite or truncate the file.
+    pub(crate) fn on_overwriting(&self) {
+        lock(&self.expected).sentinel = None;
+    }
+
+    /// Notes the size that the file has after a change by the job.
     pub(crate) fn on_changed(&self, size: u64) {
-        self.least_size.store(size, Relaxed);
+        lock(&self.expected).least_size = size;
+    }
+
+    /// Notes that the job has appended `bytes` at `offset`. A truncation may have followed before
+    /// the size for [`on_changed`](Self::on_changed) was read.
+    pub(crate) fn on_appended(&self, offset: u64, bytes: &[u8]) {
+        let mut expected = lock(&self.expected);
+        expected.least_size = expected.least_size.max(offset + bytes.len() as u64);
+        let last_nonzero = bytes.iter().rposition(|byte| *byte != 0);
+        let sentinel = last_nonzero.map(|index| offset + index as u64);
+        expected.sentinel = expected.sentinel.or(sentinel);
     }
 }
 
@@ -195,6 +256,24 @@ fn common_prefix_length(one: &[u8], other: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_truncation_is_detected_after_a_write_has_restored_the_size() {
+        let output = Output::new(tempfile::tempfile().unwrap()).unwrap();
+        let write = |bytes: &[u8], offset| output.file.write_all_at(bytes, offset).unwrap();
+        write(b"step 1\n", 0);
+        output.on_appended(0, b"step 1\n");
+        write(b"step 2\n", 7);
+        assert!(output.verify_and_advance());
+
+        output.file.set_len(0).unwrap();
+        write(b"started\n", 0);
+        write(b"step 3\n", 14);
+        assert!(!output.verify_and_advance());
+        output.truncate_at_hole().unwrap();
+        let contents = std::fs::read(procfs::path_of(&output.file)).unwrap();
+        assert_eq!(contents, b"started\n");
+    }
 
     #[test]
     fn a_refill_continues_after_an_interruption_at_any_byte() {

@@ -8,10 +8,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::log::record::{Note, Record};
+use crate::log::record::Note;
 use crate::rollback::Context;
 use crate::shared_paths::summarize;
-use crate::{Error, OnConflict, Recorder, Result};
+use crate::{Error, OnConflict, Result};
 
 /// Maximum number of characters of a command line that are recorded.
 const LINE_CHARACTERS_MAX: usize = 80;
@@ -33,19 +33,10 @@ pub(crate) struct OutsideCommand {
     line: String,
 }
 
-impl Recorder {
-    /// Records durably that the job is about to start `work` with the given command `line`.
-    /// Also requests an early checkpoint, after which no rollback repeats the command.
-    ///
-    /// # Errors
-    /// After any error, the command must not run.
-    pub fn record_outside_command(&self, work: OutsideWork, line: &str) -> Result<()> {
-        self.host.check_lease()?;
+impl OutsideCommand {
+    pub(crate) fn new(work: OutsideWork, line: &str) -> Self {
         let line = abbreviate(line);
-        let note = Note::OutsideCommand(OutsideCommand { work, line });
-        self.journal.append(&Record::Note(note));
-        self.state().other_writers.needs_checkpoint = true;
-        self.journal.sync().map(drop)
+        Self { work, line }
     }
 }
 

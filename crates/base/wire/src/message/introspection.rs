@@ -73,6 +73,19 @@ pub struct ProgramStats {
     pub transfer: Option<Transfer>,
     /// The largest of the program's processes.
     pub processes: Vec<ProcessStats>,
+    /// Set if the program's threads may run on several stations.
+    pub distribution: Option<DistributionStats>,
+}
+
+/// What an unmodified executable has gained from several stations since it was started or restored.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct DistributionStats {
+    /// Number of stations that run threads now.
+    pub stations: u16,
+    /// The estimated speed, as a percentage of that on the first station alone.
+    pub speed_percent: u32,
+    /// The main cause, if there is no gain.
+    pub bottleneck: Option<String>,
 }
 
 /// The progress of storing or loading a checkpoint.

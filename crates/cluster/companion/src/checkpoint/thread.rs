@@ -191,14 +191,16 @@ impl CheckpointThread {
     }
 
     /// Publishes the program's status for `plurix status` and `plurix top`: its largest processes,
-    /// what prevents checkpoints, and conflicts with other users of its files. Does nothing until
-    /// the next report is due.
+    /// what prevents checkpoints, conflicts with other users of its files, and its gain from other
+    /// stations. Does nothing until the next report is due.
     fn publish_status(&mut self) -> Result<()> {
         let now = Instant::now();
         if now < self.next_report {
             return Ok(());
         }
-        let ids = self.checkpointer.tracer.call(|tree, _| Ok(tree.ids()))?;
+        let tracer = &self.checkpointer.tracer;
+        let (ids, distribution) =
+            tracer.call(|tree, _| Ok((tree.ids(), tree.distribution_stats())))?;
         let start = Instant::now();
         let processes = process_stats::largest(&ids);
         // Measuring many processes is slow, so the interval grows with the measurement's duration.
@@ -211,6 +213,7 @@ impl CheckpointThread {
             status.obstacle = obstacle;
             status.conflicts = conflicts;
             status.processes = processes;
+            status.distribution = distribution;
         });
         Ok(())
     }

@@ -34,6 +34,9 @@ use crate::{CompanionError, host_error, node_connections};
 const PREDECESSOR_GRACE: Duration = Duration::from_secs(30);
 /// Size of the companion's cache of heap pages.
 const CACHE_BYTES: u64 = 2 << 20;
+/// Maximum number of heap pages per request. Reading ahead can exceed the cache's size by twice as
+/// many, and that memory and the buffers for their messages then remain allocated.
+const READ_AHEAD_PAGES: u32 = 64;
 
 /// Runs the companion of the job that the [environment](plurix::team::job::environment) names, and
 /// exits. The process must have only one thread.
@@ -104,6 +107,7 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
     // An observer uses the heap, but gets none of the cluster's tasks.
     options.observer = true;
     options.cache_bytes = CACHE_BYTES;
+    options.read_ahead = READ_AHEAD_PAGES;
     // Sleep instead of spinning. The program occupies the cores, and the scheduler prefers a thread
     // that wakes up to one that has yielded.
     options.spin = Duration::ZERO;

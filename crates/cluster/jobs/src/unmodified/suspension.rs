@@ -19,8 +19,8 @@ impl UnmodifiedState {
     /// its output. No station runs the job until `suspension` is reset.
     pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<()> {
         let remedy = if self.is_resumable != 0 {
-            "run the same command to try again, here or on another host, or accept this result by \
-             deleting --dir and any .plurix-* files of the job"
+            "run the same command to try again, here or on another host, or accept this result and \
+             delete the job with 'plurix clean --force'"
         } else {
             &format!("it is waiting for {NEW_STATION}")
         };

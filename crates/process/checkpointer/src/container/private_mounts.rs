@@ -36,6 +36,18 @@ pub(crate) enum Contents {
     Fuse,
 }
 
+impl Contents {
+    /// Returns the directories of other file systems of which an overlay consists.
+    fn layers(&self) -> Vec<&Subtree> {
+        match self {
+            Self::Overlay {
+                lower, writable, ..
+            } => lower.iter().chain(writable.iter().flatten()).collect(),
+            Self::Tmpfs(_) | Self::Fuse => Vec::new(),
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Record {
     /// The first mount of the file system.
@@ -107,8 +119,9 @@ impl PrivateMounts {
     }
 
     /// Forgets the file systems that none of the job's `processes` has mounted any more, which lets
-    /// the kernel free them.
+    /// the kernel free them. Also chooses the processes whose exit calls for the next check.
     pub(crate) fn release_unused(&mut self, processes: &[Pid]) {
+        // One witness for each private mount namespace suffices.
         let mut by_namespace = BTreeMap::new();
         for &pid in processes {
             if Namespace::Mount.is_private(pid) {
@@ -117,23 +130,23 @@ impl PrivateMounts {
         }
         self.witnesses = by_namespace.into_values().collect();
 
+        let used = self.used_devices();
+        self.by_device.retain(|device, _| used.contains(device));
+    }
+
+    /// Returns the devices of the file systems that the witnesses have mounted. The layers of a
+    /// used overlay count as used too, even if they are no longer mounted.
+    fn used_devices(&self) -> BTreeSet<u64> {
         let mounts = (self.witnesses.iter()).flat_map(|pid| Mount::list(&pid.to_string()));
         let mut unvisited = Vec::from_iter(mounts.map(|mount| mount.device));
         let mut used = BTreeSet::new();
         while let Some(device) = unvisited.pop() {
-            if used.insert(device)
-                && let Some((
-                    _,
-                    Contents::Overlay {
-                        lower, writable, ..
-                    },
-                )) = self.get(device)
-            {
-                let layers = lower.iter().chain(writable.iter().flatten());
-                unvisited.extend(layers.map(|layer| layer.device));
+            let is_new = used.insert(device);
+            if is_new && let Some((_, contents)) = self.get(device) {
+                unvisited.extend(contents.layers().iter().map(|layer| layer.device));
             }
         }
-        self.by_device.retain(|device, _| used.contains(device));
+        used
     }
 }
 

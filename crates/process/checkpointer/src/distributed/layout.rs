@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Context as _, Error, Result};
-use crate::image::{STACK_GAP, is_system_file};
+use crate::error::{Context as _, Result};
+use crate::image::STACK_GAP;
 use crate::procfs::Vma;
 use crate::sys::{self, Pid};
 use crate::tracer::RESERVED;
@@ -24,7 +24,8 @@ pub(super) struct Region {
     pub(super) protection: Option<i32>,
 }
 
-/// The mapped regions in ascending order, without the vDSO and the companion's stub.
+/// The mapped regions in ascending order, without the vDSO, the companion's stub, and the shared
+/// mappings that the nodes must not cache.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     regions: Vec<Region>,
@@ -36,17 +37,13 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Reads the mappings of process `pid` that the nodes must mirror to run its threads. That
-    /// excludes the kernel's mappings, the `vdso` and the range of the injected stub. The main
-    /// stack counts as fully grown, because it cannot grow on demand on a node. Also records the
-    /// ranges of that `stack` and of the `anonymous` memory.
-    ///
-    /// # Errors
-    /// [`Error::Unsupported`] if a mapping is shared, so that other processes could change it.
-    pub(super) fn read(pid: Pid, vdso: &Range<u64>) -> Result<Self> {
+    /// excludes the kernel's mappings, the range of the injected stub, and the `excluded`
+    /// addresses. The main stack counts as fully grown, because it cannot grow on demand on a node.
+    /// Also records the ranges of that `stack` and of the `anonymous` memory.
+    pub(super) fn read(pid: Pid, excluded: &RangeSet) -> Result<Self> {
         let mut layout = Self::default();
         let mut previous_end = 0;
         for mut vma in procfs::maps(pid)? {
-            check_sharing(&vma)?;
             if vma.is_named("[stack]") {
                 vma.range = grown_stack(pid, &vma.range, previous_end)?;
                 layout.stack = vma.range.clone();
@@ -66,9 +63,11 @@ impl Layout {
             });
         }
 
-        // After a restore, the vDSO is anonymous memory that may have merged with its neighbors, so
-        // it is removed by its address.
-        layout.unmap(vdso.clone());
+        // An excluded range need not be a whole mapping. After a restore, the vDSO is anonymous
+        // memory that may have merged with its neighbors.
+        for range in excluded.iter() {
+            layout.unmap(range);
+        }
         Ok(layout)
     }
 
@@ -168,23 +167,6 @@ fn is_kernel_or_stub(vma: &Vma) -> bool {
     // `is_named` tests for a prefix, so this matches `[vdso]`, `[vvar]` and `[vsyscall]`.
     let is_kernel = vma.is_named("[v") || vma.is_named("[uprobes]");
     is_kernel || RESERVED.contains(&vma.range.start)
-}
-
-/// Fails if the mapping `vma` is shared, because others could then read or change its pages without
-/// the nodes that cache them noticing. A read-only file of the system is assumed not to change, and
-/// is allowed.
-fn check_sharing(vma: &Vma) -> Result<()> {
-    if !vma.is_shared || (vma.protection == libc::PROT_READ && is_system_file(vma)) {
-        return Ok(());
-    }
-
-    // Linux lists shared anonymous memory as `/dev/zero`.
-    let name = if vma.is_named("/dev/zero") {
-        "memory".to_owned()
-    } else {
-        vma.name.display().to_string()
-    };
-    Err(Error::Unsupported(format!("maps {name} with MAP_SHARED")))
 }
 
 /// Returns the addresses to which the main `stack` can grow. The mapping below it ends at

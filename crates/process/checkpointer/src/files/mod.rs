@@ -36,11 +36,11 @@ use crate::image::{Mapping, Mappings};
 use crate::procfs::{self, Vma};
 use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, namespaces};
-use crate::tracer::Tracee;
+use crate::tracer::{FileRights, Tracee};
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
 pub(crate) use decode::{CopiedPath, Request, open_if_writable, reachable_path};
-pub(crate) use directory_streams::SavedListing;
+pub(crate) use directory_streams::{Listings, SavedListing};
 pub(crate) use mapped_descriptions::{FollowUp, MappedDescriptions};
 pub(crate) use resolve::DirectoryCache;
 pub(crate) use stale_paths::check_paths;
@@ -49,12 +49,9 @@ pub(crate) use writes::decode_write;
 /// The state of the program's file system calls, apart from the undo log.
 #[derive(Debug, Default)]
 pub(crate) struct FileCalls {
-    pub(crate) listings: Arc<directory_streams::Listings>,
+    pub(crate) listings: Arc<Listings>,
     pub(crate) lock_files: lock_files::LockFiles,
-    /// Whether any thread has asked for Landlock rules or a seccomp filter, which `/proc` hides.
-    pub(crate) has_sandboxes: bool,
-    /// Whether any thread has tried to change its credentials, namespaces or mounts in any way.
-    pub(crate) has_changed_rights: bool,
+    pub(crate) rights: FileRights,
     pub(crate) uses_direct_io: bool,
     pub(crate) sockets: crate::image::SocketNotes,
     /// The paths of the files that have been watched with inotify, by inode and device.

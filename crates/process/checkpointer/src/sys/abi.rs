@@ -169,3 +169,11 @@ structures! {
         address: u64 = filter,
     }
 }
+
+impl SignalInfo {
+    /// Returns the address whose access has raised this SIGSEGV or SIGBUS. It takes the place of
+    /// the sender and of the following field.
+    pub(crate) fn fault_address(&self) -> u64 {
+        zerocopy::transmute!([self.sender as u32, self.rest[0]])
+    }
+}

@@ -1,11 +1,10 @@
-//! Applies a job's [`CpuLevel`](crate::CpuLevel) to its processes, and answers their `cpuid`
-//! instructions.
+//! Applies a job's [`CpuLevel`] to its processes, and answers their `cpuid` instructions.
 
 use libc::{SA_RESETHAND, SI_KERNEL, SIG_DFL, SIG_IGN, SIGSEGV, SYS_rt_sigaction};
 use rustix::thread::{self, sched_getaffinity, sched_setaffinity};
 
-use super::{Batch, Process, ProcessTree, Start, Tracee};
-use crate::arch::{CpuFeatures, cpu_level};
+use super::{Batch, Events, Process, Processes, Start, Tasks, Tracee};
+use crate::arch::{CpuFeatures, CpuLevel, cpu_level};
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 use crate::sys::abi::{SignalAction, SignalInfo};
@@ -14,16 +13,31 @@ use crate::sys::{Pid, signal_bit};
 
 const ACTION: &str = "emulate the cpuid instruction";
 
-impl ProcessTree {
-    /// Applies the job's CPU level, if any, to all threads of a job that has just been started or
-    /// restored. Returns a warning if a restored job must continue without that.
+/// Hides the CPU's extensions above one level from the processes of a job.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CpuMask {
+    level: CpuLevel,
+}
+
+impl CpuMask {
+    pub(super) fn new(level: CpuLevel) -> Self {
+        Self { level }
+    }
+
+    /// Applies the level to all threads of a job that has just been started or restored. Returns a
+    /// warning if a restored job must continue without that.
     ///
     /// # Errors
     /// [`Error::Unsuitable`] if this host cannot give a new job the level.
-    pub(super) fn apply_cpu_level(&mut self, start: Start) -> Result<Option<String>> {
-        let Some(level) = self.cpu_level else {
-            return Ok(None);
-        };
+    pub(super) fn apply_to_job(
+        self,
+        events: &mut Events,
+        tasks: &Tasks,
+        processes: &mut Processes,
+        first_pid: Pid,
+        start: Start,
+    ) -> Result<Option<String>> {
+        let level = self.level;
         if let Some(missing) = level.features().missing_on_host() {
             return Err(Error::Unsuitable(format!(
                 "this CPU is below {level}, because it lacks {missing}; use a newer host, or a \
@@ -31,11 +45,11 @@ impl ProcessTree {
             )));
         }
         let mut can_fault = true;
-        for tracee in Vec::from_iter(self.tasks.iter().map(|task| task.id)) {
-            can_fault &= self.enable_faulting(tracee)?;
+        for task in tasks.iter() {
+            can_fault &= enable_faulting(events, task.id)?;
         }
         if can_fault && start == Start::Fresh {
-            self.first().executable.cpu = level.features();
+            processes.get(first_pid).executable.cpu = level.features();
         }
         if can_fault || CpuFeatures::of_host() == level.features() {
             return Ok(None);
@@ -55,76 +69,75 @@ impl ProcessTree {
         }
     }
 
-    /// Applies the job's CPU level, if any, to process `pid`, which has just executed a program.
-    pub(super) fn apply_cpu_level_after_exec(&mut self, pid: Pid) -> Result<()> {
-        if let Some(level) = self.cpu_level
-            && self.processes.get(pid).is_prepared()
-            && self.enable_faulting(Tracee::main(pid))?
-        {
-            self.processes.get(pid).executable.cpu = level.features();
+    /// Applies the level to a `process` that has just executed a program.
+    pub(super) fn apply_after_exec(self, events: &mut Events, process: &mut Process) -> Result<()> {
+        if process.is_prepared() && enable_faulting(events, Tracee::main(process.pid))? {
+            process.executable.cpu = self.level.features();
         }
         Ok(())
-    }
-
-    /// Makes `cpuid` fault in the stopped `tracee`. Returns whether this host can do that.
-    fn enable_faulting(&mut self, tracee: Tracee) -> Result<bool> {
-        let mut batch = Batch::default();
-        let call = cpu_level::enable_faulting(&mut batch);
-        self.events.run(tracee, &mut batch)?;
-        Ok(batch.result(call).is_ok())
     }
 
     /// If the signal `info` is the fault of a `cpuid` instruction in `tracee`, completes that
     /// instruction and returns `true`. The signal must then not be delivered.
-    pub(super) fn try_to_emulate_cpu_query(
-        &mut self,
+    pub(super) fn try_to_emulate_query(
+        self,
+        events: &mut Events,
+        process: &mut Process,
         tracee: Tracee,
         info: &SignalInfo,
     ) -> Result<bool> {
-        let (Some(level), SIGSEGV) = (self.cpu_level, info.signal) else {
+        if info.signal != SIGSEGV {
             return Ok(false);
-        };
+        }
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         let instruction = tracee.read(registers.instruction_pointer()).ok();
         if info.code != SI_KERNEL || instruction != Some(cpu_level::INSTRUCTION) {
-            self.processes.get(tracee.pid).on_fault_delivered();
+            process.on_fault_delivered();
             return Ok(false);
         }
 
-        on_cpu_of(tracee.tid, || level.emulate(&mut registers));
+        on_cpu_of(tracee.tid, || self.level.emulate(&mut registers));
         ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-        self.undo_forced_signal(tracee)?;
+        undo_forced_signal(events, process, tracee)?;
         Ok(true)
     }
+}
 
-    /// If SIGSEGV was blocked or ignored when `tracee` faulted, the kernel has unblocked it and has
-    /// reset its action. Puts both back.
-    fn undo_forced_signal(&mut self, tracee: Tracee) -> Result<()> {
-        let Some(action) = self.processes.get(tracee.pid).executable.fault_action else {
-            // Whether the signal was blocked is unknown, but a fault would end the process anyway.
-            return Ok(());
-        };
-        let status = procfs::status(tracee.tid)?;
-        let was_reset = (status.sigcgt | status.sigign) & signal_bit(SIGSEGV) == 0;
-        if !was_reset {
-            return Ok(());
-        }
+/// Makes `cpuid` fault in the stopped `tracee`. Returns whether this host can do that.
+fn enable_faulting(events: &mut Events, tracee: Tracee) -> Result<bool> {
+    let mut batch = Batch::default();
+    let call = cpu_level::enable_faulting(&mut batch);
+    events.run(tracee, &mut batch)?;
+    Ok(batch.result(call).is_ok())
+}
 
-        let mut batch = Batch::default();
-        let arguments = [
-            SIGSEGV as u64,
-            batch.put(&action),
-            0,
-            size_of::<u64>() as u64,
-        ];
-        batch.call(ACTION, SYS_rt_sigaction, &arguments);
-        self.events.run(tracee, &mut batch)?;
-        if action.handler != SIG_IGN as u64 {
-            let mask = status.sigblk | signal_bit(SIGSEGV);
-            ptrace::set_signal_mask(tracee.tid, mask).context(ACTION)?;
-        }
-        Ok(())
+/// If SIGSEGV was blocked or ignored when `tracee` faulted, the kernel has unblocked it and has
+/// reset its action. Puts both back.
+fn undo_forced_signal(events: &mut Events, process: &Process, tracee: Tracee) -> Result<()> {
+    let Some(action) = process.executable.fault_action else {
+        // Whether the signal was blocked is unknown, but a fault would end the process anyway.
+        return Ok(());
+    };
+    let status = procfs::status(tracee.tid)?;
+    let was_reset = (status.sigcgt | status.sigign) & signal_bit(SIGSEGV) == 0;
+    if !was_reset {
+        return Ok(());
     }
+
+    let mut batch = Batch::default();
+    let arguments = [
+        SIGSEGV as u64,
+        batch.put(&action),
+        0,
+        size_of::<u64>() as u64,
+    ];
+    batch.call(ACTION, SYS_rt_sigaction, &arguments);
+    events.run(tracee, &mut batch)?;
+    if action.handler != SIG_IGN as u64 {
+        let mask = status.sigblk | signal_bit(SIGSEGV);
+        ptrace::set_signal_mask(tracee.tid, mask).context(ACTION)?;
+    }
+    Ok(())
 }
 
 impl Process {

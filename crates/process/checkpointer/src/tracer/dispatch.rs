@@ -6,7 +6,8 @@
 //! A call is *observed* if checkpoints must know its effect, *logged* if it changes a file that a
 //! rollback must revert, and *translated* if its arguments or results would reveal a restore. The
 //! resulting [`Outcome`] makes the thread execute the call, skip it, or repeat it. Observed calls
-//! continue in [`observed_calls`](super::observed_calls).
+//! continue in [`observed_calls`](super::observed_calls), and logged calls in
+//! [`file_calls`](super::file_calls).
 //!
 //! The *tracer* runs in the *companion* process. After each `execve`, it maps *injected code* into
 //! the process: the *stub*, which makes system calls for the tracer, and the *fast path* (from the
@@ -20,14 +21,20 @@ use std::time::Duration;
 
 use libc::*;
 
+use super::accept::{Accepted, before_accept};
+use super::file_calls::listing_work;
+use super::observed_calls::{
+    before_sending_signal, observe_kernel_state, warn_if_enlarging_restored_memory,
+};
 use super::reserved::{DATA, HANDLER};
 use super::syscall_policy::{Logged, Observed, Translated, Treatment};
-use super::termination_signals::after_sigtimedwait;
+use super::termination_signals::{after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::translation::Translation;
 use super::{Events, Host, Library, Process, ProcessTree, Tracee, seccomp, translation};
 use crate::arch::{self, syscall_table};
-use crate::error::{Context as _, Result};
-use crate::files::{self, Outcome, inode_numbers};
+use crate::container::opens_fuse_context;
+use crate::error::{Context as _, Error, Result};
+use crate::files::{self, FollowUp, Outcome, inode_numbers};
 use crate::sys::ptrace::{self, Syscall};
 use crate::{image, procfs};
 
@@ -106,7 +113,10 @@ impl ProcessTree {
             return Ok(());
         }
         // A call site that stops often is patched to use the fast path, starting with this call.
-        let will_repeat_on_fast_path = self.patch_if_hot(tracee, &call)?;
+        // `home` is the coordinator of a job whose threads can be distributed.
+        let may_run_on_other_hosts = self.home.is_some();
+        let will_repeat_on_fast_path =
+            !may_run_on_other_hosts && self.patcher().patch_if_hot(tracee, &call)?;
         if will_repeat_on_fast_path {
             return Ok(());
         }
@@ -193,42 +203,97 @@ impl ProcessTree {
                 self.observe_entry(host, tracee, call, reason)?;
                 Ok(Outcome::Proceed)
             }
-            Treatment::Logged(change) => self.log_change(host, tracee, call, change),
+            Treatment::Logged(change) => {
+                self.change_logger().log_change(host, tracee, call, change)
+            }
             Treatment::Translated(part) => self.hide_restore(host, tracee, call, part),
         }
     }
 
-    /// Makes the thread stop again when `call` returns.
-    pub(super) fn await_result(&mut self, tracee: Tracee, call: Syscall) {
-        self.tasks.get(tracee.tid).awaited_call = Some(call);
-    }
-
-    /// Passes a system call that may change a file to the handler for its kind of `change`. The
-    /// handler saves the old state in the undo log first, so that a rollback can revert the change.
-    fn log_change(
+    /// Updates the tracer's records for a system call that is about to start, and that it watches
+    /// for `reason`. If the effect depends on the result, `await_result` makes the thread stop
+    /// again when the call returns, and `observe_result` continues.
+    fn observe_entry(
         &mut self,
         host: &mut dyn Host,
         tracee: Tracee,
         call: Syscall,
-        change: Logged,
-    ) -> Result<Outcome> {
-        match change {
-            Logged::Write => self.write(host, tracee, &call),
-            Logged::Splice => self.splice(host, tracee, &call),
-            Logged::Change => self.change_file(tracee, call),
-            Logged::Bind => {
-                // The connections of a closed listener would block its port.
-                self.held_connections().close_abandoned();
-                // Through a bound Unix socket, the job could pass a mapped file to an outside
-                // process, which `mapped` must know.
-                self.events.mapped.on_bind(tracee, &call);
-                // The socket's path is a new directory entry, which is logged like any other.
-                self.change_file(tracee, call)
+        reason: Observed,
+    ) -> Result<()> {
+        let process = self.processes.get(tracee.pid);
+        let task = self.tasks.get(tracee.tid);
+        let rights = &mut self.file_calls.rights;
+        match reason {
+            Observed::KernelState => {
+                observe_kernel_state(host, &self.events, rights, process, task, call)?
             }
-            // `mmap` and `mprotect`, after which stores to memory can change a file.
-            Logged::Map => self.map_shared(tracee, call),
-            Logged::Unprotect => self.unprotect(tracee, &call),
+            // A call such as `setuid` or `capset`.
+            Observed::Credentials => {
+                process.observed.note_changed_credentials();
+                rights.note_change(&self.events, task);
+            }
+            // A call such as `unshare` or `chroot`, with which the job sets up a container.
+            Observed::Confinement => {
+                rights.note_change(&self.events, task);
+                self.containers.pid_namespaces.may_be_unshared = true;
+                self.confinement().before_call(tracee, call)?;
+            }
+            Observed::SendSignal { argument } => {
+                let signal = call.arguments[argument] as c_int;
+                let (processes, stop_signals) = (&mut self.processes, &mut self.stop_signals);
+                before_sending_signal(&self.tasks, processes, stop_signals, tracee, &call, signal);
+            }
+            // The result could reveal a termination signal from outside the job.
+            Observed::InspectSignals => {
+                if call.number == SYS_rt_sigtimedwait {
+                    // Ensure that the call gets a `siginfo_t` buffer, which will name the sender.
+                    before_sigtimedwait(tracee, &call)?;
+                }
+                task.await_result(call);
+            }
+            // Checkpoints need the main thread, so it sleeps instead of exiting before the others.
+            Observed::ThreadExit => {
+                process.exit_thread(&mut self.events, &mut self.tasks, tracee)?
+            }
+            // The kernel reads the owner's thread id from such a futex. A restored thread that
+            // knows itself by its former (`visible`) id would store the wrong one there.
+            Observed::PriorityFutex if translation::visible(tracee.tid) != tracee.tid => {
+                let text = "the restored program uses a priority-inheritance mutex, which requires \
+                            user namespaces; resume the job on a host that permits them";
+                return Err(Error::Unsuitable(text.to_owned()));
+            }
+            Observed::PriorityFutex => process.observed.memory.inherits_priority = true,
+            Observed::FaultAction => process.note_fault_action(tracee, &call),
+            Observed::FileLock | Observed::RestartableSequences => task.await_result(call),
+            // Remember the path of an inotify watch, because `/proc` shows only its inode.
+            Observed::Watch => self.file_calls.on_add_watch(tracee, &call),
+            // The tracer keeps mapped files open. The call may unmap one, or create a socket
+            // through which the job could pass one to an outside process.
+            Observed::SharedDescription => {
+                if self.events.mapped.on_entry(tracee, &call) == FollowUp::AwaitConnect {
+                    task.await_result(call);
+                }
+            }
+            Observed::Allocation => {
+                warn_if_enlarging_restored_memory(process, &self.files.recorder, &call);
+                // Only the allocations of the job's first process are profiled.
+                if self.is_profiling && tracee.pid == self.first_pid {
+                    task.await_result(call);
+                }
+            }
+            Observed::Accept => before_accept(&self.file_calls.sockets.held, task, call)?,
+            // As on an older kernel, the server then uses `mount`, which the tracer examines.
+            Observed::FileSystemContext if opens_fuse_context(tracee, &call) => {
+                let refused = ptrace::skip_syscall(tracee.tid, -i64::from(ENOSYS));
+                refused.context("refuse a mount of the program")?;
+            }
+            Observed::FileSystemContext => {}
+            // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
+            Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
+            // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.
+            Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
         }
+        Ok(())
     }
 
     /// Handles a system call whose result could differ after a restore, so that the program sees
@@ -246,14 +311,21 @@ impl ProcessTree {
             // library, `readlink` of `/proc/PID/exe`, and `getdents`.
             Translated::Library => return self.find_library(host, tracee, call),
             Translated::ExecutableLink => return Ok(self.processes.read_link(tracee, &call)),
-            Translated::Listing(layout) => return self.list_directory(tracee, call, layout),
+            Translated::Listing(layout) => {
+                let (listings, recorder) = (&self.file_calls.listings, &self.files.recorder);
+                let work = listing_work(listings, recorder, &self.processes, tracee, call, layout);
+                if let Some(work) = work {
+                    let events = &mut self.events;
+                    return self.io_threads.run(events, tracee, call.number, work);
+                }
+            }
             // Only ids, deadlines or paths differ, and `translate` has converted those already.
             Translated::Identity => {}
             // `numbers` has the former inode numbers of the files that a restore has re-created.
             // Without any, the kernel's result is correct.
             Translated::InodeNumber if self.files.numbers.is_empty() => {}
             Translated::InodeNumber | Translated::CpuTime | Translated::HostName => {
-                self.await_result(tracee, call);
+                self.tasks.get(tracee.tid).await_result(call);
             }
             Translated::ParentId => {
                 if let Some(parent) = self.identity.parent_of(tracee.pid, self.first_pid) {
@@ -285,7 +357,7 @@ impl ProcessTree {
         let substitute: PathBuf = match &library {
             // The call runs unchanged, but may need logging: with some C libraries, the loader also
             // contains the code through which the program opens files for writing.
-            Library::OnHost => return self.change_file(tracee, call),
+            Library::OnHost => return self.change_logger().change_file(tracee, call),
             Library::Absent => return Ok(Outcome::Return(-i64::from(ENOENT))),
             // The loader only needs to find some directory, and the root always exists.
             Library::Directory => "/".into(),
@@ -299,8 +371,8 @@ impl ProcessTree {
     }
 
     /// Completes the treatment of a system call that has returned `result`, if the tracer has
-    /// [asked for that](Self::await_result) when the call started. Failed calls have no effect to
-    /// record or to correct.
+    /// [asked for that](super::task::Task::await_result) when the call started. Failed calls have
+    /// no effect to record or to correct.
     pub(super) fn finish_awaited_call(&mut self, tracee: Tracee, result: i64) -> Result<()> {
         let Some(call) = self.tasks.get(tracee.tid).awaited_call.take() else {
             return Ok(());
@@ -338,6 +410,55 @@ impl ProcessTree {
                 self.identity.correct_uname(tracee, &call).context(ACTION)?;
             }
             treatment => unreachable!("{treatment:?} does not await a result"),
+        }
+        Ok(())
+    }
+
+    /// Records the effect of a system call that the tracer watches for `reason`, now that the call
+    /// has succeeded with `result`.
+    fn observe_result(
+        &mut self,
+        tracee: Tracee,
+        call: &Syscall,
+        reason: Observed,
+        result: i64,
+    ) -> Result<()> {
+        match reason {
+            // If the new state cannot be restored, this marks the affected threads, so that
+            // checkpoints are refused while they exist.
+            Observed::KernelState => {
+                let observed = &mut self.processes.get(tracee.pid).observed;
+                observed.on_return(&mut self.tasks, tracee, call, result as u64);
+            }
+            Observed::Confinement => self.confinement().record(tracee, call, result)?,
+            // In the returned set, hide the termination signals that came from outside the job.
+            Observed::InspectSignals if call.number == SYS_rt_sigpending => {
+                after_sigpending(tracee, call)?;
+            }
+            // The only other call that gets here is `signalfd`, whose result is a descriptor. Its
+            // reads are not traced, so remove the termination signals from its mask.
+            Observed::InspectSignals => {
+                self.stop_signals
+                    .after_signalfd(tracee, call, result as i32)?
+            }
+            // Track an exclusive `flock`, in order to notice when the job releases a lock file.
+            Observed::FileLock => {
+                let descriptor = call.arguments[0] as i32;
+                self.file_calls.lock_files.on_locked(tracee, descriptor);
+            }
+            // The job has connected to a Unix socket, through which it could pass a mapped file to
+            // an outside process.
+            Observed::SharedDescription => self.events.mapped.may_be_shared = true,
+            Observed::RestartableSequences => self.tasks.get(tracee.tid).on_rseq(call),
+            Observed::Accept => {
+                let (task, number) = (self.tasks.get(tracee.tid), result as i32);
+                let accepted = Accepted { task, call, number };
+                let held = &mut self.file_calls.sockets.held;
+                accepted.hand_over(held, &mut self.events, &self.files.recorder)?;
+            }
+            // Save the allocating call stack for the memory profile.
+            Observed::Allocation => self.allocations.record(tracee, call, result as u64),
+            _ => unreachable!("{reason:?} does not await a result"),
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! The methods through which a [`ProcessTree`] uses its [`Home`], which coordinates the *nodes*
 //! that run the program's threads on several hosts. A job on one host has no home.
 
+use plurix_wire::message::introspection::DistributionStats;
+
 use super::{Host, ProcessTree};
 use crate::RangeSet;
 use crate::distributed::{
@@ -26,6 +28,12 @@ impl ProcessTree {
     #[must_use]
     pub fn is_distributed(&self) -> bool {
         self.home.as_deref().is_some_and(Home::is_distributed)
+    }
+
+    /// Returns what the job has gained from its other stations. Returns `None` if it has only one,
+    /// or has just started.
+    pub fn distribution_stats(&mut self) -> Option<DistributionStats> {
+        self.home.as_deref_mut().and_then(Home::stats)
     }
 
     /// Returns the measurements of a program that has ended.

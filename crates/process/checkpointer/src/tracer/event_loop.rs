@@ -70,7 +70,7 @@ impl ProcessTree {
                 None => {
                     self.drain_output_if_due(host)?;
                     if last_sweep_at.elapsed() >= SWEEP_PERIOD {
-                        self.held_connections().close_abandoned();
+                        self.file_calls.sockets.held.close_abandoned();
                         last_sweep_at = Instant::now();
                     }
                     self.wait_for_activity(wake, self.time_until_due())?

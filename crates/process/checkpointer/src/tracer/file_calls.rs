@@ -9,27 +9,72 @@
 //! *fast path* is code in the program that makes frequent calls without a ptrace stop. Its shared
 //! memory, `events.fast_path`, is `None` until the first process needs it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use libc::*;
-use plurix_undo::{Caller as _, Recorder, Stat, Write};
+use plurix_undo::{Caller as _, Recorder, Stat};
 
-use super::io_threads::Work;
-use super::syscall_policy::DirentLayout;
-use super::{Host, ProcessTree, Tracee, Writers};
+use super::io_threads::{IoThreads, Work};
+use super::relayed_streams::{relay_write, splice_to_stream};
+use super::syscall_policy::{DirentLayout, Logged};
+use super::{Events, Host, Processes, RelayedStreams, Tasks, Tracee};
 use crate::arch::syscall_table;
 use crate::error::{Error, Result};
 use crate::files::splice::{Readiness, Splice};
-use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, SameRights, Thread};
+use crate::files::{
+    self, FileCalls, Files, Listings, MappedDescriptions, Operation, Outcome, Thread,
+};
+use crate::memory::SnapshotForks;
 use crate::sys::ptrace::Syscall;
 
 /// Converts `error` to the result of a system call.
-fn negative_errno(error: std::io::Error) -> i64 {
+pub(super) fn negative_errno(error: std::io::Error) -> i64 {
     -i64::from(error.raw_os_error().unwrap_or(EIO))
 }
 
-impl ProcessTree {
+/// Handles the system calls that may change a file, by having the undo log save the old state.
+pub(super) struct ChangeLogger<'a> {
+    pub(super) files: &'a mut Files,
+    pub(super) file_calls: &'a mut FileCalls,
+    pub(super) io_threads: &'a mut IoThreads,
+    pub(super) tasks: &'a mut Tasks,
+    pub(super) events: &'a mut Events,
+    pub(super) snapshot_forks: &'a mut SnapshotForks,
+    pub(super) streams: &'a RelayedStreams,
+    /// Whether the job runs in a user namespace of its own.
+    pub(super) is_in_user_namespace: bool,
+}
+
+impl ChangeLogger<'_> {
+    /// Passes a system call that may change a file to the handler for its kind of `change`. The
+    /// handler saves the old state in the undo log first, so that a rollback can revert the change.
+    pub(super) fn log_change(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: Syscall,
+        change: Logged,
+    ) -> Result<Outcome> {
+        match change {
+            Logged::Write => self.write(host, tracee, &call),
+            Logged::Splice => self.splice(host, tracee, &call),
+            Logged::Change => self.change_file(tracee, call),
+            Logged::Bind => {
+                // The connections of a closed listener would block its port.
+                self.file_calls.sockets.held.close_abandoned();
+                // Through a bound Unix socket, the job could pass a mapped file to an outside
+                // process, which `mapped` must know.
+                self.events.mapped.on_bind(tracee, &call);
+                // The socket's path is a new directory entry, which is logged like any other.
+                self.change_file(tracee, call)
+            }
+            // `mmap` and `mprotect`, after which stores to memory can change a file.
+            Logged::Map => self.map_shared(tracee, call),
+            Logged::Unprotect => self.unprotect(tracee, &call),
+        }
+    }
+
     /// Runs `action` on an I/O thread, so that the tracer does not wait for a disk while the undo
     /// log saves what `call` is about to change. This normally returns `Proceed` immediately, but
     /// `tracee` stays stopped until the event loop applies the outcome of `action`.
@@ -49,7 +94,7 @@ impl ProcessTree {
         // The undo log needs to know whether output will repeat in the same order after a rollback,
         // which it assumes only for a single thread.
         let is_alone = self.tasks.by_id.len() == 1;
-        let same_rights = self.same_rights_cache(tracee);
+        let same_rights = self.file_calls.rights.cache_for(self.tasks.get(tracee.tid));
 
         // `execute` lets the stopped thread make its call, and returns the result.
         let work: Work = Box::new(move |execute| {
@@ -62,17 +107,7 @@ impl ProcessTree {
             };
             action(&recorder, &mut thread)
         });
-        self.run_on_io_thread(tracee, call.number, work)
-    }
-
-    /// Returns the cell that caches whether `tracee` has the tracer's rights to files. Only then
-    /// does the undo log act in the thread's place.
-    fn same_rights_cache(&mut self, tracee: Tracee) -> SameRights {
-        // `/proc` does not show which threads are in a sandbox, so assume that any may be.
-        if self.file_calls.has_sandboxes {
-            return Arc::new(OnceLock::from(false));
-        }
-        Arc::clone(&self.tasks.get(tracee.tid).same_rights)
+        self.io_threads.run(self.events, tracee, call.number, work)
     }
 
     /// Handles a system call that may change a file other than by writing to it, such as `rename`,
@@ -89,7 +124,7 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         }
 
-        let is_in_user_namespace = self.namespaces.is_unprivileged;
+        let is_in_user_namespace = self.is_in_user_namespace;
         self.record_on_io_thread(tracee, &call, move |recorder, thread| {
             // Only the calls that arrive through the mailbox have these.
             let (directory_cache, copied_paths) = (None, &[]);
@@ -99,7 +134,7 @@ impl ProcessTree {
             };
             // The job's user namespace lacks most ids, so a `chown` would fail with `EINVAL`.
             if is_in_user_namespace
-                && let Some(result) = chown_result(recorder, thread, &call, &operation)
+                && let Some(result) = emulate_unmapped_chown(recorder, thread, &call, &operation)
             {
                 return Ok(Outcome::Return(result));
             }
@@ -126,8 +161,7 @@ impl ProcessTree {
             self.file_calls.sockets.on_bind(&path);
         }
         // The call must not fail with `ETXTBSY` because of a process that the job does not know.
-        self.snapshot_forks
-            .release_executable(&mut self.events, path);
+        self.snapshot_forks.release_executable(self.events, path);
     }
 
     /// Reports the ptrace stop for `call` to the mailbox, the shared memory through which frequent
@@ -140,7 +174,7 @@ impl ProcessTree {
             return;
         }
         // Any process can write to the mailbox, so none may have given up access to files.
-        if self.file_calls.has_changed_rights {
+        if self.file_calls.rights.have_changed() {
             return;
         }
         // After a restore, paths or process ids may need corrections, which require a stop.
@@ -156,12 +190,7 @@ impl ProcessTree {
     /// Handles a call of `write` or one of its variants. A write to a regular file is recorded in
     /// the undo log. Output on the job's standard streams is passed to `host` instead of being
     /// written. The kernel executes any other write unchanged.
-    pub(super) fn write(
-        &mut self,
-        host: &mut dyn Host,
-        tracee: Tracee,
-        call: &Syscall,
-    ) -> Result<Outcome> {
+    fn write(&mut self, host: &mut dyn Host, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
         let write = match files::decode_write(tracee, call) {
             Ok(Some(write)) => write,
             // The tracer cannot examine the write, so a rollback will not revert it.
@@ -181,42 +210,19 @@ impl ProcessTree {
                 Ok(recorder.perform(thread, &Operation::Write(write))?)
             });
         }
-        match self.stream_of(stat.id) {
+        match self.streams.output_index(stat.id) {
             // A write at an offset is left to the kernel, which rejects it for a pipe or a
             // terminal.
-            Some(stream) if write.offset.is_none() => self.relay(host, write, stream),
+            Some(stream) if write.offset.is_none() => {
+                relay_write(host, self.events, write, stream, self.tasks.writers())
+            }
             _ => Ok(Outcome::Proceed),
         }
     }
 
-    /// Emulates a `write` to standard output (`stream` 0) or standard error (1) by passing its
-    /// bytes to `host`. The thread skips its call and gets the number of bytes, or retries while
-    /// the host is congested.
-    fn relay(&mut self, host: &mut dyn Host, write: Write, stream: usize) -> Result<Outcome> {
-        if host.is_congested() {
-            return Ok(Outcome::Retry);
-        }
-        // More output is likely to follow, so let the program buffer it without further stops.
-        if let Some(fast_path) = &mut self.events.fast_path {
-            fast_path.output.open();
-        }
-        let writers = self.tasks.writers();
-        let result = write.emulate(|bytes| {
-            host.write_output(stream, bytes, writers)?;
-            // The outer result is the tracer's, and the inner one is the program's.
-            Ok(Ok(bytes.len()))
-        })?;
-        Ok(Outcome::Return(result))
-    }
-
-    /// Returns 0 if file `id` is the relayed standard output, and 1 if it is standard error.
-    fn stream_of(&self, id: FileId) -> Option<usize> {
-        self.streams[1..].iter().position(|it| *it == Some(id))
-    }
-
     /// Handles `mmap` with `MAP_SHARED`. Stores to such a mapping change the file without any
     /// system call, so the undo log saves the file before it becomes writable in memory.
-    pub(super) fn map_shared(&mut self, tracee: Tracee, call: Syscall) -> Result<Outcome> {
+    fn map_shared(&mut self, tracee: Tracee, call: Syscall) -> Result<Outcome> {
         let [_, length, protection, flags, descriptor, _] = call.arguments;
         if flags as c_int & MAP_ANONYMOUS != 0 {
             return Ok(Outcome::Proceed);
@@ -232,7 +238,7 @@ impl ProcessTree {
         // For a large mapping, make the thread stop again when the call returns. The tracer then
         // keeps the file open, so that checkpoints can prove that no other process stores to it.
         if length > MappedDescriptions::BYTES_MIN {
-            self.await_result(tracee, call);
+            self.tasks.get(tracee.tid).await_result(call);
         }
 
         // A read-only mapping needs no backup yet. Note that one exists, so that `unprotect` looks
@@ -248,14 +254,11 @@ impl ProcessTree {
 
     /// Handles an `mprotect` call that may make shared mappings of files writable. The undo log
     /// saves those files first, because later stores change them without any system call.
-    pub(super) fn unprotect(&mut self, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
+    fn unprotect(&mut self, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
         let [start, length, ..] = call.arguments;
         // The file mappings in the range that are not writable yet, but can become so.
-        let mappings = files::protected_mappings(
-            &self.files,
-            tracee.pid,
-            start..start.saturating_add(length),
-        )?;
+        let mappings =
+            files::protected_mappings(self.files, tracee.pid, start..start.saturating_add(length))?;
         if mappings.is_empty() {
             return Ok(Outcome::Proceed);
         }
@@ -274,47 +277,10 @@ impl ProcessTree {
         })
     }
 
-    /// Emulates a `getdents` call, on an I/O thread. The entries come from a *listing*: a copy of
-    /// the directory's entries that checkpoints contain, because the kernel's position in a
-    /// directory would be meaningless after a restore.
-    pub(super) fn list_directory(
-        &mut self,
-        tracee: Tracee,
-        call: Syscall,
-        layout: DirentLayout,
-    ) -> Result<Outcome> {
-        // Leave the call to the kernel if the descriptor is invalid, or is out of the tracer's
-        // reach. The latter prevents checkpoints anyway.
-        let Ok(directory) = tracee.descriptor(call.arguments[0] as i32) else {
-            return Ok(Outcome::Proceed);
-        };
-        let listings = Arc::clone(&self.file_calls.listings);
-        let recorder = Arc::clone(&self.files.recorder);
-
-        // Now and then, discard the listings that none of the job's processes still uses. Newer
-        // processes may exist by then, so `prune` keeps what is read after `processes_listed_at`.
-        let processes_listed_at = Instant::now();
-        let processes_if_pruning = listings.is_due_for_pruning().then(|| self.processes.ids());
-        let work: Work = Box::new(move |_execute| {
-            if let Some(processes) = processes_if_pruning {
-                listings.prune(&processes, processes_listed_at);
-            }
-            // Fill the program's buffer with entries in the `layout` of `getdents` or `getdents64`.
-            let bytes = listings.read(tracee, &call, layout, directory, recorder);
-            Ok(Outcome::Return(syscall_result(bytes)))
-        });
-        self.run_on_io_thread(tracee, call.number, work)
-    }
-
     /// Handles `sendfile`, `splice` or `copy_file_range`, which copy between two descriptors. A
     /// copy to a regular file is recorded in the undo log, and one to the job's standard output or
     /// error is passed to `host`. The kernel executes any other copy unchanged.
-    pub(super) fn splice(
-        &mut self,
-        host: &mut dyn Host,
-        tracee: Tracee,
-        call: &Syscall,
-    ) -> Result<Outcome> {
+    fn splice(&mut self, host: &mut dyn Host, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
         let target_descriptor = match call.number {
             SYS_sendfile => call.arguments[0] as c_int,
             _ => call.arguments[2] as c_int,
@@ -324,7 +290,7 @@ impl ProcessTree {
             return Ok(Outcome::Proceed);
         };
 
-        if let Some(stream) = self.stream_of(target.id) {
+        if let Some(stream) = self.streams.output_index(target.id) {
             return self.relay_splice(host, tracee, call, stream);
         }
         if !target.is_file() {
@@ -366,9 +332,46 @@ impl ProcessTree {
     }
 }
 
-/// If `call`, resolved to `operation`, is a `chown` to an unmapped id by a `thread` that has the
-/// tracer's rights, returns the result that it gets instead of being executed.
-fn chown_result(
+/// Returns the work with which an I/O thread emulates a `getdents` call, or `None` if the kernel
+/// must execute the call. The entries come from a *listing*: a copy of the directory's entries that
+/// checkpoints contain, because the kernel's position in a directory would be meaningless after a
+/// restore.
+pub(super) fn listing_work(
+    listings: &Arc<Listings>,
+    recorder: &Arc<Recorder>,
+    processes: &Processes,
+    tracee: Tracee,
+    call: Syscall,
+    layout: DirentLayout,
+) -> Option<Work> {
+    // Leave the call to the kernel if the descriptor is invalid, or is out of the tracer's
+    // reach. The latter prevents checkpoints anyway.
+    let directory = tracee.descriptor(call.arguments[0] as i32).ok()?;
+    let listings = Arc::clone(listings);
+    let recorder = Arc::clone(recorder);
+
+    // Now and then, discard the listings that none of the job's processes still uses. Newer
+    // processes may exist by then, so `prune` keeps what is read after `processes_listed_at`.
+    let processes_listed_at = Instant::now();
+    let processes_if_pruning = listings.is_due_for_pruning().then(|| processes.ids());
+    let work: Work = Box::new(move |_execute| {
+        if let Some(processes) = processes_if_pruning {
+            listings.prune(&processes, processes_listed_at);
+        }
+        // Fill the program's buffer with entries in the `layout` of `getdents` or `getdents64`.
+        let bytes = listings.read(tracee, &call, layout, directory, recorder);
+        Ok(Outcome::Return(syscall_result(bytes)))
+    });
+    Some(work)
+}
+
+/// Emulates a `chown` to an id that the job's user namespace does not map, which the kernel would
+/// fail with `EINVAL`. The result is zero if the file has that owner already, and otherwise
+/// `EPERM`.
+///
+/// Returns `None` if the kernel must execute `call`: if its `operation` is another one, or if
+/// `thread` lacks the tracer's rights, and may therefore see other ids.
+fn emulate_unmapped_chown(
     recorder: &Recorder,
     thread: &mut Thread<'_>,
     call: &Syscall,
@@ -398,40 +401,6 @@ fn outcome_of_undecodable_splice() -> Outcome {
         // The descriptors may be valid but out of reach. The copy must not go unrecorded, so make
         // the program fall back to `read` and `write`.
         Outcome::Return(-i64::from(ENOSYS))
-    }
-}
-
-/// Emulates a call such as `sendfile` whose target is the job's standard output (`stream` 0) or
-/// standard error (1): reads the source, and passes the bytes to `host`. Instead of blocking the
-/// tracer, the thread retries while the source is empty or the host is congested.
-fn splice_to_stream(
-    host: &mut dyn Host,
-    mut splice: Splice,
-    stream: usize,
-    writers: Writers,
-) -> Result<Outcome> {
-    // Shorten the copy to the bytes that the source can deliver without blocking.
-    match splice.prepare_for_stream() {
-        Ok(Readiness::Ready) if host.is_congested() => return Ok(Outcome::Retry),
-        Ok(Readiness::Ready) => {}
-        Ok(Readiness::WouldBlock) => return Ok(Outcome::Retry),
-        // The call is empty or invalid, so the kernel can answer it.
-        Ok(Readiness::HasNoEffect) => return Ok(Outcome::Proceed),
-        Err(error) => return Ok(Outcome::Return(negative_errno(error))),
-    }
-
-    // Relay chunk by chunk. `read` returns an empty chunk once the copy is complete.
-    let mut copied = 0;
-    loop {
-        match splice.read(copied) {
-            Ok(bytes) if !bytes.is_empty() => {
-                host.write_output(stream, &bytes, writers)?;
-                copied += bytes.len();
-            }
-            // Like the kernel, report an error only if nothing has been copied.
-            Err(error) if copied == 0 => return Ok(Outcome::Return(negative_errno(error))),
-            _ => return Ok(Outcome::Return(copied as i64)),
-        }
     }
 }
 

@@ -69,6 +69,26 @@ impl InitialStack {
         Some(&self.bytes[first..end])
     }
 
+    /// Returns the address of the array of environment variables, as `execve` expects it.
+    pub(super) fn environment_address(&self) -> Option<u64> {
+        Some(self.start + (self.environment_index()? * WORD_BYTES) as u64)
+    }
+
+    /// Returns the value of the environment variable `name`.
+    pub(super) fn variable(&self, name: &str) -> Option<&[u8]> {
+        let addresses = (self.environment_index()?..).map_while(|index| self.word(index));
+        addresses.take_while(|it| *it != 0).find_map(|address| {
+            let start = self.offset_of(address)?;
+            let entry = &self.bytes[start..self.offset_after_string(start)? - 1];
+            entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
+        })
+    }
+
+    /// Returns the index of the word that follows `argc`, the arguments and their terminator.
+    fn environment_index(&self) -> Option<usize> {
+        Some(1 + self.word(0)? as usize + 1)
+    }
+
     /// Returns the path that the process has passed to `execve`, if it is valid UTF-8.
     pub(super) fn executed_path(&self) -> Option<&str> {
         let start = self.offset_of(self.auxiliary_value(libc::AT_EXECFN)?)?;
@@ -87,8 +107,7 @@ impl InitialStack {
     }
 
     fn index_of_value(&self, key: u64) -> Option<usize> {
-        let argument_count = self.word(0)? as usize;
-        let mut index = 1 + argument_count + 1;
+        let mut index = self.environment_index()?;
         // Skip the environment.
         while self.word(index)? != 0 {
             index += 1;
@@ -140,6 +159,7 @@ mod tests {
         let stack = InitialStack::parse(START, [example(), vec![1; 64]].concat()).unwrap();
         assert_eq!(stack.end(), START + example().len() as u64);
         assert_eq!(stack.command_line(), Some(&b"sh\0\0"[..]));
+        assert_eq!(stack.variable("A"), Some(&b"1"[..]));
         assert_eq!(stack.executed_path(), Some("/bin/sh"));
         assert_eq!(stack.auxiliary_value(AT_BASE), Some(77));
         assert_eq!(stack.auxiliary_address(AT_BASE), Some(START + 7 * 8));

@@ -224,7 +224,10 @@ impl Events {
         ptrace::set_signal_mask(tid, u64::MAX).context(RUN)?;
         let result = action(&mut thread);
 
-        ptrace::set_registers(tid, thread.saved).context(RUN)?;
+        // If the thread has executed another program, that has registers of its own.
+        if !matches!(result, Err(Error::Gone)) {
+            ptrace::set_registers(tid, thread.saved).context(RUN)?;
+        }
         ptrace::set_signal_mask(tid, mask).context(RUN)?;
         if thread.has_discarded_sigstop {
             sys::kill(tracee.pid, libc::SIGSTOP).context(RUN)?;

@@ -22,7 +22,7 @@ use std::time::Instant;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd};
 
 use super::dispatch::RETRY_PAUSE;
-use super::{Host, ProcessTree, Tracee, ignore_gone};
+use super::{Events, Host, Tasks, Tracee};
 use crate::error::{Context as _, Error, Result};
 use crate::files::Outcome;
 use crate::sys::Pid;
@@ -57,8 +57,38 @@ enum Stage {
     Dead,
 }
 
+/// Which thread of the tracer runs the work for a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Executor {
+    /// An I/O thread, unless none can be started.
+    IoThread,
+    /// Always the main thread, so that no thread of the job is ever parked.
+    MainThread,
+}
+
+/// What an I/O thread has reported about its call.
 #[derive(Debug)]
-struct Call {
+pub(super) enum Progress {
+    /// The report needs no further handling.
+    Handled,
+    /// The work has ended. The caller must [unpark](Call::unpark) the thread.
+    Finished(Call, Result<Outcome>),
+}
+
+/// The state in which [`Call::unpark`] has left a thread.
+#[derive(Debug)]
+#[must_use]
+pub(super) enum Unparked {
+    /// The thread runs again, or has died.
+    Released,
+    /// The thread has executed its call, and is at an exit stop whose handling has been deferred.
+    /// The caller must handle that stop, which also resumes the thread.
+    AtExit(Tracee),
+}
+
+/// A system call that an I/O thread serves.
+#[derive(Debug)]
+pub(super) struct Call {
     tracee: Tracee,
     number: i64,
     stage: Stage,
@@ -70,11 +100,40 @@ impl Call {
     fn parks(&self, tid: Pid) -> bool {
         self.tracee.tid == tid && self.stage != Stage::Dead
     }
+
+    /// Resumes a thread that has stayed stopped while an I/O thread served this system call. The
+    /// `outcome` decides whether the thread proceeds, gets a given result, or repeats the call.
+    pub(super) fn unpark(self, tasks: &mut Tasks, outcome: Outcome) -> Result<Unparked> {
+        let tid = self.tracee.tid;
+        if self.stage == Stage::Dead {
+            return Ok(Unparked::Released);
+        }
+        match outcome {
+            Outcome::Proceed => {}
+            // If the call has been executed already, this only replaces its result.
+            Outcome::Return(result) => ptrace::skip_syscall(tid, result).context(ACTION)?,
+            Outcome::Retry => self.tracee.repeat_syscall(self.number)?,
+        }
+
+        if self.stage == Stage::AtExit {
+            return Ok(Unparked::AtExit(self.tracee));
+        }
+
+        // The thread is still at its seccomp stop, before the call. Zero means no signal.
+        tasks.resume(tid, 0)?;
+        if tasks.get(tid).has_pending_interrupt {
+            // The tracer wants this thread to stop, but the seccomp stop may have canceled that
+            // request, so repeat it.
+            ptrace::interrupt(tid).context(ACTION)?;
+        }
+        Ok(Unparked::Released)
+    }
 }
 
 /// The I/O threads. There are as many as there have been concurrent calls.
 #[derive(Debug)]
 pub(super) struct IoThreads {
+    executor: Executor,
     command_senders: Vec<Sender<Command>>,
     /// The calls in progress, by the indexes of their I/O threads.
     calls_by_index: BTreeMap<usize, Call>,
@@ -87,12 +146,13 @@ pub(super) struct IoThreads {
 impl IoThreads {
     /// Creates an empty pool of I/O threads, which do the file I/O for system calls so that the
     /// tracer never waits for a disk. Threads are started on demand.
-    pub(super) fn new() -> Result<Self> {
+    pub(super) fn new(executor: Executor) -> Result<Self> {
         let (reply_sender, replies) = channel();
         // The tracer sleeps in `poll`, which cannot wait for a channel, hence this eventfd.
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .context("create an eventfd")?;
         Ok(Self {
+            executor,
             command_senders: Vec::new(),
             calls_by_index: BTreeMap::new(),
             reply_sender,
@@ -124,6 +184,65 @@ impl IoThreads {
     pub(super) fn reset(&self) {
         // The read fails if there is no reply.
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
+    }
+
+    /// Hands the file I/O (`work`) for the system call `number` of `tracee` to an I/O thread, and
+    /// returns `Proceed`. That is only a placeholder: `tracee` stays stopped (*parked*) until
+    /// [`Call::unpark`] applies the real outcome.
+    ///
+    /// If no I/O thread can be used, runs `work` immediately and returns its outcome, or returns
+    /// `Retry` while other calls are in progress.
+    pub(super) fn run(
+        &mut self,
+        events: &mut Events,
+        tracee: Tracee,
+        number: i64,
+        work: Work,
+    ) -> Result<Outcome> {
+        assert!(
+            !self.is_parked(tracee.tid),
+            "T1: {tracee:?} is parked already"
+        );
+        if self.executor == Executor::MainThread {
+            return self.run_on_main_thread(events, tracee, work);
+        }
+        let Ok(index) = self.find_or_start_idle() else {
+            return self.run_on_main_thread(events, tracee, work);
+        };
+        self.submit(index, tracee, number, work)?;
+        // `Proceed` leaves the registers unchanged. The tracer does not resume a parked thread.
+        Ok(Outcome::Proceed)
+    }
+
+    /// Runs the `work` for a system call of `tracee` without an I/O thread.
+    fn run_on_main_thread(
+        &self,
+        events: &mut Events,
+        tracee: Tracee,
+        work: Work,
+    ) -> Result<Outcome> {
+        // Avoid a deadlock: the work may wait for another call in progress, which in turn waits for
+        // the tracer.
+        if !self.is_idle() {
+            return Ok(Outcome::Retry);
+        }
+        let mut execute_call = || events.complete_syscall(tracee.tid).ok();
+        work(&mut execute_call)
+    }
+
+    /// Takes the next pending reply of an I/O thread, if there is one. A reply either asks to let
+    /// the parked thread execute its call, which this method does, or reports the work's end.
+    pub(super) fn next_progress(&mut self) -> Option<Progress> {
+        let (index, reply) = self.replies.try_recv().ok()?;
+        match reply {
+            Reply::Execute => self.execute_parked_call(index),
+            Reply::Done(outcome) => {
+                if let Some(call) = self.calls_by_index.remove(&index) {
+                    return Some(Progress::Finished(call, outcome));
+                }
+            }
+        }
+        Some(Progress::Handled)
     }
 
     /// Returns the index of an I/O thread that serves no call, and starts a new thread if all are
@@ -251,99 +370,5 @@ fn serve(commands: &Receiver<Command>, reply: &dyn Fn(Reply)) {
             std::thread::sleep(RETRY_PAUSE);
         }
         reply(Reply::Done(outcome));
-    }
-}
-
-impl ProcessTree {
-    /// Hands the file I/O (`work`) for the system call `number` of `tracee` to an I/O thread, and
-    /// returns `Proceed`. That is only a placeholder: `tracee` stays stopped (*parked*) until
-    /// `handle_replies` applies the real outcome.
-    ///
-    /// If no I/O thread can be used, runs `work` immediately and returns its outcome, or returns
-    /// `Retry` while other calls are in progress.
-    pub(super) fn run_on_io_thread(
-        &mut self,
-        tracee: Tracee,
-        number: i64,
-        work: Work,
-    ) -> Result<Outcome> {
-        assert!(
-            !self.io_threads.is_parked(tracee.tid),
-            "T1: {tracee:?} is parked already"
-        );
-        // A job whose threads may run on other hosts uses no I/O threads. Its event loops expect
-        // each event to be handled completely, so they cannot leave a thread parked.
-        if self.may_distribute {
-            return self.run_on_main_thread(tracee, work);
-        }
-        let Ok(index) = self.io_threads.find_or_start_idle() else {
-            return self.run_on_main_thread(tracee, work);
-        };
-        self.io_threads.submit(index, tracee, number, work)?;
-        // `Proceed` leaves the registers unchanged. The tracer does not resume a parked thread.
-        Ok(Outcome::Proceed)
-    }
-
-    /// Runs the `work` for a system call of `tracee` without an I/O thread.
-    fn run_on_main_thread(&mut self, tracee: Tracee, work: Work) -> Result<Outcome> {
-        // Avoid a deadlock: the work may wait for another call in progress, which in turn waits for
-        // the tracer.
-        if !self.io_threads.is_idle() {
-            return Ok(Outcome::Retry);
-        }
-        let mut execute_call = || self.events.complete_syscall(tracee.tid).ok();
-        work(&mut execute_call)
-    }
-
-    /// Handles the pending replies of the I/O threads, each of which serves the system call of one
-    /// stopped (*parked*) thread. A reply either asks to let that thread execute its call, or
-    /// reports that the work is done. Returns whether there was any reply.
-    pub(super) fn handle_replies(&mut self, host: &mut dyn Host) -> Result<bool> {
-        let mut has_reply = false;
-        while let Ok((index, reply)) = self.io_threads.replies.try_recv() {
-            has_reply = true;
-            match reply {
-                Reply::Execute => self.io_threads.execute_parked_call(index),
-                Reply::Done(outcome) => {
-                    if let Some(call) = self.io_threads.calls_by_index.remove(&index) {
-                        ignore_gone(outcome.and_then(|outcome| self.unpark(&call, outcome)))?;
-                    }
-                }
-            }
-        }
-        if has_reply {
-            self.io_threads.update_watchdog(host);
-        }
-        Ok(has_reply)
-    }
-
-    /// Resumes a thread that has stayed stopped while an I/O thread served its system `call`. The
-    /// `outcome` decides whether the thread proceeds, gets a given result, or repeats the call.
-    fn unpark(&mut self, call: &Call, outcome: Outcome) -> Result<()> {
-        let tid = call.tracee.tid;
-        if call.stage == Stage::Dead {
-            return Ok(());
-        }
-        match outcome {
-            Outcome::Proceed => {}
-            // If the call has been executed already, this only replaces its result.
-            Outcome::Return(result) => ptrace::skip_syscall(tid, result).context(ACTION)?,
-            Outcome::Retry => call.tracee.repeat_syscall(call.number)?,
-        }
-
-        // If the thread has executed its call, the handling of its exit stop was deferred until
-        // now. That handler also resumes the thread.
-        if call.stage == Stage::AtExit {
-            return self.on_syscall_stop(call.tracee);
-        }
-
-        // The thread is still at its seccomp stop, before the call. Zero means no signal.
-        self.tasks.resume(tid, 0)?;
-        if self.tasks.get(tid).has_pending_interrupt {
-            // The tracer wants this thread to stop, but the seccomp stop may have canceled that
-            // request, so repeat it.
-            ptrace::interrupt(tid).context(ACTION)?;
-        }
-        Ok(())
     }
 }

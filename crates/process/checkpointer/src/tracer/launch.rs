@@ -9,20 +9,23 @@
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use super::cpu_masking::CpuMask;
 use super::ending::Ending;
+use super::io_threads::{Executor, IoThreads};
+use super::outside_commands::NewProgram;
+use super::process::EXAMINE;
 use super::{
-    Batch, Events, Identity, Orphans, Process, ProcessTree, Processes, StartTimes, StopSignals,
-    Target, Tracee, kernel_state, seccomp,
+    Batch, Events, Identity, InitialStack, Orphans, Process, ProcessTree, Processes,
+    RelayedStreams, StartTimes, StopSignals, Target, Tracee, kernel_state, seccomp,
 };
 use crate::arch::{CpuLevel, HOST_LAYOUT};
 use crate::error::{Context as _, Error, Result};
-use crate::files::{FileId, Files};
+use crate::files::Files;
 use crate::procfs;
 use crate::sys::abi::{BpfInstruction, BpfProgram};
 use crate::sys::namespaces::{self, Namespaces};
@@ -94,13 +97,6 @@ pub(crate) enum Start {
     Restored,
 }
 
-/// Identifies a standard `stream` if it is a pipe or a terminal, which the companion serves.
-fn relayed_stream_id(stream: &OwnedFd) -> Option<FileId> {
-    let metadata = std::fs::metadata(procfs::path_of(stream)).ok()?;
-    let is_relayed = metadata.file_type().is_fifo() || stream.is_terminal();
-    is_relayed.then(|| FileId::of(&metadata))
-}
-
 fn c_string(text: impl AsRef<OsStr>) -> Result<CString> {
     CString::new(text.as_ref().as_bytes()).context("pass a string to the program")
 }
@@ -138,8 +134,20 @@ impl ProcessTree {
         tree.first().executable.path = launch.path.clone().into();
         tree.name_first_process(Path::new(&launch.name))?;
         tree.finish_setup(launch, Start::Fresh)?;
-        tree.recognize_command(pid, &launch.name.to_string_lossy(), None)?;
-        tree.tasks.resume(pid, 0)?;
+        let registers = ptrace::registers(pid).context(EXAMINE)?;
+        let stack = InitialStack::read(Tracee::main(pid), registers.stack_pointer());
+        let stack = stack.context(EXAMINE)?;
+        let program = NewProgram {
+            process: tree.processes.get(pid),
+            executed_path: &launch.name.to_string_lossy(),
+            stack: Some(&stack),
+        };
+        match program.recognize_command(tree.tasks.get(pid), &mut tree.events, &tree.files.recorder)
+        {
+            // The process has executed a stand-in, and the event loop takes over.
+            Err(Error::Gone) => {}
+            recognized => recognized.and_then(|()| tree.tasks.resume(pid, 0))?,
+        }
         Ok(tree)
     }
 
@@ -209,6 +217,13 @@ impl ProcessTree {
     ) -> Result<Self> {
         // `/proc` shows start times on the boot clock, which is shifted after a restore.
         let [monotonic_shift, boot_clock_shift] = skeleton.clock_shifts.unwrap_or_default();
+        // A job whose threads may run on other hosts uses no I/O threads. Its event loops expect
+        // each event to be handled completely, so they cannot leave a thread parked.
+        let executor = if launch.is_distributed {
+            Executor::MainThread
+        } else {
+            Executor::IoThread
+        };
         Ok(Self {
             first_pid: pid,
             processes: Processes::default(),
@@ -227,16 +242,16 @@ impl ProcessTree {
             tasks: Default::default(),
             files,
             file_calls: Default::default(),
-            io_threads: super::io_threads::IoThreads::new()?,
+            io_threads: IoThreads::new(executor)?,
             may_distribute: launch.is_distributed,
-            streams: launch.streams.each_ref().map(relayed_stream_id),
+            streams: RelayedStreams::new(&launch.streams),
             home: None,
             unloaded: None,
             stop_signals: StopSignals::new(pid),
             ending: Ending::new(launch.orphans),
             identity: Identity::of_new_job(),
             containers: Default::default(),
-            cpu_level: launch.cpu_level,
+            cpu_mask: launch.cpu_level.map(CpuMask::new),
         })
     }
 
@@ -278,7 +293,15 @@ impl ProcessTree {
                 self.tasks.update_stat_watch(pid);
             }
         }
-        if let Some(warning) = self.apply_cpu_level(start)? {
+        if let Some(mask) = self.cpu_mask
+            && let Some(warning) = mask.apply_to_job(
+                &mut self.events,
+                &self.tasks,
+                &mut self.processes,
+                self.first_pid,
+                start,
+            )?
+        {
             self.files.recorder.warn(warning);
         }
         let identity = self.identity.clone();

@@ -14,7 +14,7 @@ use std::ops::Range;
 use zerocopy::IntoBytes as _;
 
 use super::tasks::NO_SIGNAL;
-use super::{ProcessTree, Tracee, translation};
+use super::{Events, Processes, Tasks, Tracee, translation};
 use crate::arch::syscall_memory;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::memory::{LazyProcess, PAGE_BYTES, PendingFork, create_userfault};
@@ -70,15 +70,27 @@ pub(crate) struct NeedsAllPages;
 
 type Loaded = Result<(), NeedsAllPages>;
 
-impl ProcessTree {
+/// Loads the missing pages that the kernel is about to access for a stopped thread.
+#[derive(Debug)]
+pub(super) struct MissingPages<'a> {
+    tasks: &'a mut Tasks,
+    processes: &'a mut Processes,
+}
+
+impl<'a> MissingPages<'a> {
+    pub(super) fn new(tasks: &'a mut Tasks, processes: &'a mut Processes) -> Self {
+        Self { tasks, processes }
+    }
+
     /// Resumes `tracee`, which has stopped at the entry of `call`, as soon as the pages that the
     /// call needs are loaded. Holds the thread if those are unknown or too many.
-    pub(super) fn enter_call_while_loading(
+    pub(super) fn enter_call(
         &mut self,
+        events: &mut Events,
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<()> {
-        if let Err(NeedsAllPages) = self.load_pages_for_call(tracee, call) {
+        if let Err(NeedsAllPages) = self.load_for_call(tracee, call) {
             self.tasks.hold(tracee.tid, NO_SIGNAL);
             return Ok(());
         }
@@ -87,13 +99,13 @@ impl ProcessTree {
             && let Some(restored) = self.processes.get(tracee.pid).restored_memory
             && let Some(memory) = loading.process(restored)
         {
-            return self.fork_or_hold(tracee, &memory);
+            return self.fork_or_hold(events, tracee, &memory);
         }
         self.tasks.resume(tracee.tid, NO_SIGNAL)
     }
 
     /// Blocks until the pages are loaded that the system `call` of `tracee` may access.
-    fn load_pages_for_call(&mut self, tracee: Tracee, call: &Syscall) -> Loaded {
+    fn load_for_call(&mut self, tracee: Tracee, call: &Syscall) -> Loaded {
         let accesses = syscall_memory::accesses(call);
         if accesses.contains(&Access::AnyProcess) {
             return Err(NeedsAllPages);
@@ -111,9 +123,15 @@ impl ProcessTree {
         accesses.try_for_each(|access| load(*access, &memory, tracee, &threads, call))
     }
 
-    /// Lets `parent`, which has stopped at the entry of `fork`, copy its incomplete `memory`. Holds
-    /// the thread if the child's missing pages could not be loaded.
-    fn fork_or_hold(&mut self, parent: Tracee, memory: &LazyProcess<'_>) -> Result<()> {
+    /// Lets `parent`, which has stopped at the entry of `fork`, copy its incomplete `memory`. If
+    /// the tracer would be unable to supply the child's missing pages, holds the thread until
+    /// loading has ended instead.
+    fn fork_or_hold(
+        &mut self,
+        events: &mut Events,
+        parent: Tracee,
+        memory: &LazyProcess<'_>,
+    ) -> Result<()> {
         let fork = match self.can_register_child(parent) {
             true => memory.begin_fork(),
             false => Err(NeedsAllPages),
@@ -124,8 +142,9 @@ impl ProcessTree {
         };
         self.tasks.resume(parent.tid, NO_SIGNAL)?;
         // After any error, even the death of `parent`, a child may exist that would read its
-        // missing pages as zeros. This kind of error makes the job roll back.
-        let completed = self.complete_fork(parent, fork);
+        // missing pages as zeros. The caller would ignore `Error::Gone`, so turn each error into
+        // `Error::System`, which makes the job roll back.
+        let completed = self.complete_fork(events, parent, fork);
         completed.map_err(|error| Error::System {
             action: "load the memory of a new process".to_owned(),
             source: std::io::Error::other(error.to_string()),
@@ -145,30 +164,35 @@ impl ProcessTree {
 
     /// Waits until the `fork` call of `parent` has created a child, and registers the child's
     /// missing pages. The stops of both remain queued for the event loop.
-    fn complete_fork(&mut self, parent: Tracee, fork: PendingFork<'_>) -> Result<()> {
-        match self.events.peek(parent.tid)? {
+    fn complete_fork(
+        &mut self,
+        events: &mut Events,
+        parent: Tracee,
+        fork: PendingFork<'_>,
+    ) -> Result<()> {
+        match events.peek(parent.tid)? {
             Stop::Spawned => {}
             // The call has failed.
             Stop::Syscall => return Ok(()),
             _ => return Err(Error::Gone),
         }
         let child = ptrace::child(parent.tid).context("find it")?;
-        let first_stop = self.events.wait_for(child)?;
+        let first_stop = events.wait_for(child)?;
         let no_features = 0;
-        let Some(userfault) = create_userfault(&mut self.events, child, no_features)? else {
+        let Some(userfault) = create_userfault(events, child, no_features)? else {
             return unsupported("cannot create a userfaultfd");
         };
         fork.register(child, userfault).context("register it")?;
 
         self.processes.on_forked(parent.pid, child);
         self.processes.get(child).restored_memory = self.processes.get(parent.pid).restored_memory;
-        self.events.defer(child, first_stop);
+        events.defer(child, first_stop);
         Ok(())
     }
 
     /// Blocks until the kernel can write a signal frame to the stack of the stopped `tracee`. Its
     /// alternate stack has been loaded earlier. After an error, the caller must hold the thread.
-    pub(super) fn load_pages_for_signal(&mut self, tracee: Tracee) -> Loaded {
+    pub(super) fn load_for_signal(&mut self, tracee: Tracee) -> Loaded {
         let Some(memory) = self.lazy_memory_of(tracee) else {
             return Ok(());
         };

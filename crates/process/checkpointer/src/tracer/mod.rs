@@ -4,9 +4,14 @@
 //! passes it to [`stops`]. A stop at a system call continues in [`dispatch`], which treats the call
 //! as the [table of system calls](crate::arch::syscall_table) defines. [`task`] has the states
 //! of a thread and their invariants.
+//!
+//! Only the modules that coordinate the whole job have methods of [`ProcessTree`]: [`launch`],
+//! [`event_loop`], [`stops`], [`dispatch`], [`pause`] and [`distribution`]. Every other module gets
+//! just the state that it uses.
 
 mod accept;
 mod allocations;
+mod confinement;
 mod cpu_masking;
 mod dispatch;
 mod distribution;
@@ -15,6 +20,7 @@ mod event_loop;
 mod events;
 pub(crate) mod fast_path;
 mod file_calls;
+mod file_rights;
 mod fork_with_id;
 mod host;
 mod identity;
@@ -33,10 +39,12 @@ mod polling;
 mod proc_stat;
 mod process;
 mod processes;
+mod relayed_streams;
 mod reserved;
 mod script_copy;
 mod seccomp;
-mod short_transfer;
+pub(crate) mod short_transfer;
+pub(crate) mod srun;
 mod stops;
 pub(crate) mod syscall_policy;
 mod task;
@@ -50,21 +58,24 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::CpuLevel;
 use crate::container::Containers;
 use crate::distributed::{Home, Unloaded};
 use crate::error::{Error, Result, unsupported};
-use crate::files::{FileCalls, FileId, Files};
+use crate::files::{FileCalls, Files};
 use crate::image::MappingFlags;
 use crate::memory::{CodeFiles, PageIndex, SnapshotForks};
 use crate::procfs;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Pid};
 pub use allocations::{Allocations, Origin};
+use confinement::Confinement;
+use cpu_masking::CpuMask;
 use ending::Ending;
 pub use ending::Orphans;
 pub(crate) use events::Events;
-use fast_path::HotSites;
+use fast_path::{HotSites, Patcher};
+use file_calls::ChangeLogger;
+pub(crate) use file_rights::FileRights;
 pub(crate) use fork_with_id::{fork_with_id, fork_with_nested_id};
 pub use host::{Host, Library, Writers};
 pub(crate) use identity::Identity;
@@ -79,6 +90,7 @@ use polling::{SPIN, TIME_SLICE};
 use proc_stat::StartTimes;
 pub(crate) use process::{Executable, Process, Target};
 use processes::Processes;
+pub(crate) use relayed_streams::RelayedStreams;
 pub(crate) use reserved::{GRANTS, HANDLER, OUTPUT, OVERFLOW, RESERVED, VDSO};
 pub(crate) use tasks::Tasks;
 pub(crate) use termination_signals::StopSignals;
@@ -127,8 +139,7 @@ pub struct ProcessTree {
     io_threads: io_threads::IoThreads,
     /// See [`Launch::is_distributed`].
     pub(crate) may_distribute: bool,
-    /// The standard streams that the [`Host`] serves.
-    streams: [Option<FileId>; 3],
+    streams: RelayedStreams,
     /// Set if the threads may run on other hosts.
     pub(crate) home: Option<Box<Home>>,
     pub(crate) unloaded: Option<Unloaded>,
@@ -137,7 +148,7 @@ pub struct ProcessTree {
     pub(crate) identity: Identity,
     pub(crate) containers: Containers,
     /// See [`Launch::cpu_level`].
-    cpu_level: Option<CpuLevel>,
+    cpu_mask: Option<CpuMask>,
 }
 
 impl ProcessTree {
@@ -147,7 +158,9 @@ impl ProcessTree {
         let sockets = self.file_calls.sockets.warnings.iter().cloned();
         sockets
             .chain(locks)
-            .chain(self.warn_of_unfinished_request())
+            .chain(outside_commands::warn_of_unfinished_request(
+                &self.processes,
+            ))
     }
 
     /// Returns whether the job is [over](Ending::final_exit).
@@ -258,6 +271,45 @@ impl ProcessTree {
             streams: self.streams,
             is_unprivileged: self.namespaces.is_unprivileged,
             monotonic_shift: self.monotonic_shift,
+        }
+    }
+
+    /// Borrows the state that patching a call site needs.
+    fn patcher(&mut self) -> Patcher<'_> {
+        Patcher {
+            hot_sites: &mut self.hot_sites,
+            tasks: &mut self.tasks,
+            processes: &mut self.processes,
+            events: &mut self.events,
+            io_threads: &self.io_threads,
+            recorder: &self.files.recorder,
+            streams: &self.streams,
+        }
+    }
+
+    /// Borrows the state that logging a change to a file needs.
+    fn change_logger(&mut self) -> ChangeLogger<'_> {
+        ChangeLogger {
+            files: &mut self.files,
+            file_calls: &mut self.file_calls,
+            io_threads: &mut self.io_threads,
+            tasks: &mut self.tasks,
+            events: &mut self.events,
+            snapshot_forks: &mut self.snapshot_forks,
+            streams: &self.streams,
+            is_in_user_namespace: self.namespaces.is_unprivileged,
+        }
+    }
+
+    /// Borrows the state that following the setup of a container needs.
+    fn confinement(&mut self) -> Confinement<'_> {
+        Confinement {
+            containers: &mut self.containers,
+            tasks: &mut self.tasks,
+            processes: &mut self.processes,
+            events: &mut self.events,
+            recorder: &self.files.recorder,
+            may_distribute: self.may_distribute,
         }
     }
 }

@@ -2,16 +2,18 @@
 //!
 //! Each is [recorded](plurix_undo::Recorder::record_outside_command) before it runs, so that no
 //! rollback repeats it silently. A command that runs a part of the job's computation also prevents
-//! checkpoints, because they would lack that part.
+//! checkpoints, because they would lack that part. Most steps of `srun` avoid both, because a
+//! [stand-in](super::srun) runs them inside the job.
 
 use std::path::Path;
 
-use plurix_undo::OutsideWork;
+use plurix_undo::{OutsideWork, Recorder};
 
-use super::{InitialStack, ProcessTree};
+use super::srun::{SRUN_COMMAND, reason_for_real_srun, replace_srun};
+use super::task::Task;
+use super::{Events, InitialStack, Process, Processes};
 use crate::error::Result;
 use crate::procfs;
-use crate::sys::Pid;
 
 /// The program that an MPI library runs on each host.
 struct Daemon {
@@ -117,15 +119,19 @@ impl Command {
     }
 
     /// Returns why the command `name` prevents checkpoints, phrased to follow "the program".
-    fn obstacle(self, name: &str) -> Option<String> {
+    /// `reason` states why the stand-in for `srun` has declined the step, if it has.
+    fn obstacle(self, name: &str, reason: Option<String>) -> Option<String> {
         const MPI_REMEDY: &str = "MPI across hosts is not supported, so start all ranks on one \
                                   host with 'mpirun -np N'";
         match self {
             Self::RemoteRanks => Some(format!("starts MPI ranks on another host; {MPI_REMEDY}")),
-            Self::TaskLauncher => Some(format!(
-                "starts tasks outside the job with {name}; start a single task without {name}; \
-                 {MPI_REMEDY}"
-            )),
+            Self::TaskLauncher => Some(match reason {
+                Some(reason) => format!("starts tasks outside the job with {name}, because {reason}"),
+                None => format!(
+                    "starts tasks outside the job with {name}; start a single task without \
+                     {name}; {MPI_REMEDY}"
+                ),
+            }),
             Self::Docker => Some(
                 "runs a container in Docker's daemon, which Plurix can neither checkpoint nor roll \
                  back; use 'apptainer exec docker://IMAGE', or run Plurix inside the container"
@@ -160,55 +166,77 @@ fn without_interpreter<'a>(words: &'a [&'a str], executed_path: &str) -> &'a [&'
     &words[start.unwrap_or(0)..]
 }
 
-impl ProcessTree {
-    /// Recognizes interpreters and commands that start work outside the job, after process `pid`
-    /// has executed the file at `executed_path`. The program's `stack`, if available, is a faster
-    /// source of its arguments than `/proc`.
+/// A program that a process has just executed, and that has not run yet.
+#[derive(Debug)]
+pub(super) struct NewProgram<'a> {
+    pub(super) process: &'a Process,
+    /// The path of the file that the process has executed.
+    pub(super) executed_path: &'a str,
+    /// If available, a faster source of the program's arguments than `/proc`.
+    pub(super) stack: Option<&'a InitialStack>,
+}
+
+impl NewProgram<'_> {
+    /// Recognizes interpreters and commands that start work outside the job. `task` is the only
+    /// thread of the process.
     ///
     /// # Errors
-    /// If the command cannot be recorded, in which case it must not run.
+    /// If the command cannot be recorded, in which case it must not run. Also
+    /// [`Error::Gone`](crate::Error::Gone) if the process has executed a stand-in instead.
     pub(super) fn recognize_command(
-        &mut self,
-        pid: Pid,
-        executed_path: &str,
-        stack: Option<&InitialStack>,
+        self,
+        task: &mut Task,
+        events: &mut Events,
+        recorder: &Recorder,
     ) -> Result<()> {
+        let Self {
+            process,
+            executed_path,
+            stack,
+        } = self;
         let line = match stack.and_then(InitialStack::command_line) {
             Some(line) => String::from_utf8_lossy(line).into_owned(),
-            None => procfs::read_text(pid, "cmdline").unwrap_or_default(),
+            None => procfs::read_text(process.pid, "cmdline").unwrap_or_default(),
         };
         let words = Vec::from_iter(line.split_terminator('\0'));
-        let task = self.tasks.get(pid);
         if let [program, arguments @ ..] = &words[..] {
             task.expect_script(file_name(program), arguments);
         }
 
-        let [path, arguments @ ..] = without_interpreter(&words, executed_path) else {
+        let command_line = without_interpreter(&words, executed_path);
+        let [path, arguments @ ..] = command_line else {
             return Ok(());
         };
         let name = file_name(path);
         let Some(command) = Command::recognize(name, arguments) else {
             return Ok(());
         };
-        if let Some(obstacle) = command.obstacle(name) {
+        // A script may add options, or do anything else, so the stand-in cannot replace it.
+        let is_script = command_line.len() < words.len();
+        if name == SRUN_COMMAND
+            && !is_script
+            && let Some(stack) = stack
+        {
+            replace_srun(events, process, stack)?;
+        }
+        if let Some(obstacle) = command.obstacle(name, stack.and_then(reason_for_real_srun)) {
             task.obstacle = Some(obstacle);
         }
         let line = [&[name], arguments].concat().join(" ");
-        let recorder = &self.files.recorder;
         Ok(recorder.record_outside_command(command.work(), &line)?)
     }
+}
 
-    /// Returns a warning if a restored process is in the middle of a request for work outside the
-    /// job. Its record precedes the checkpoint, so the rollback has not reported it.
-    pub(super) fn warn_of_unfinished_request(&self) -> Option<String> {
-        let name = self.processes.by_id.values().find_map(|process| {
-            let name = Path::new(&process.executable.path).file_name()?.to_str()?;
-            REQUESTERS.contains(&name).then_some(name)
-        })?;
-        Some(format!(
-            "{name} was running at the checkpoint, so its work outside the job may be repeated"
-        ))
-    }
+/// Returns a warning if a restored process is in the middle of a request for work outside the
+/// job. Its record precedes the checkpoint, so the rollback has not reported it.
+pub(super) fn warn_of_unfinished_request(processes: &Processes) -> Option<String> {
+    let name = processes.by_id.values().find_map(|process| {
+        let name = Path::new(&process.executable.path).file_name()?.to_str()?;
+        REQUESTERS.contains(&name).then_some(name)
+    })?;
+    Some(format!(
+        "{name} was running at the checkpoint, so its work outside the job may be repeated"
+    ))
 }
 
 #[cfg(test)]

@@ -120,7 +120,7 @@ impl ProcessTree {
         self.tasks.assert_paused();
         assert!(self.io_threads.is_idle(), "T4: a thread is parked");
         self.paused_processes = self.processes.ids();
-        self.held_connections().close_abandoned();
+        self.file_calls.sockets.held.close_abandoned();
 
         // Collect the output and the file writes that the program has made without stops, so that
         // the checkpoint covers them.

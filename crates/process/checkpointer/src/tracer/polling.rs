@@ -12,13 +12,16 @@ pub(super) const POLL_WINDOW: Duration = Duration::from_micros(750);
 const FREQUENT_GAP: Duration = Duration::from_millis(1);
 /// About the time that a sleeping core takes to wake up.
 pub(super) const SPIN: Duration = Duration::from_micros(50);
-/// If yielding takes this long, another thread needs the core. Sleeping gets it back sooner then.
+/// If other threads have used the core for this long during yields, they need it. Sleeping then
+/// leaves them all of it, and gets it back sooner.
 pub(super) const TIME_SLICE: Duration = Duration::from_micros(500);
+/// A yield that takes longer has let another thread run.
+const QUICK_YIELD_MAX: Duration = Duration::from_micros(8);
 /// The first and the longest suspension of polling.
 const SUSPENSION_MIN: Duration = Duration::from_millis(1);
 const SUSPENSION_MAX: Duration = Duration::from_millis(500);
-/// Number of consecutive quick yields after which the next suspension is only half as long. Polling
-/// for that long saves about as much time as a slow yield loses.
+/// Number of quick yields after which the next suspension is only half as long. Polling for that
+/// long saves about a [`TIME_SLICE`].
 const QUICK_YIELDS_PER_HALVING: u32 = 2048;
 
 /// Whether the tracer polls for events.
@@ -32,6 +35,8 @@ pub(super) struct Polling {
     suspension: Duration,
     /// Number of yields since the latest change of `suspension`.
     quick_yields: u32,
+    /// The time that other threads have run during recent yields, less what polling has saved.
+    displaced: Duration,
 }
 
 impl Polling {
@@ -42,7 +47,7 @@ impl Polling {
         self.is_active = are_events_frequent && !is_suspended;
     }
 
-    /// Yields the core. A slow return means that another thread needs it, which suspends polling.
+    /// Yields the core. Slow returns mean that other threads need it, which suspends polling.
     pub(super) fn yield_core(&mut self) {
         let start = Instant::now();
         std::thread::yield_now();
@@ -54,13 +59,20 @@ impl Polling {
     /// Returns for how long polling must stop after a yield that has taken `duration`.
     ///
     /// Even an idle host has an occasional slow yield, for a kernel thread or a checkpoint. Only
-    /// repeated ones show that all cores are busy.
+    /// repeated ones show that all cores are busy. Short-lived processes cause many moderately slow
+    /// yields instead of one long one, so the durations are added up.
     fn suspension_after_yield(&mut self, duration: Duration) -> Option<Duration> {
-        if duration > TIME_SLICE {
+        if duration > QUICK_YIELD_MAX {
+            self.displaced += duration;
+            if self.displaced <= TIME_SLICE {
+                return None;
+            }
             self.suspension = (2 * self.suspension).clamp(SUSPENSION_MIN, SUSPENSION_MAX);
-            self.quick_yields = 0;
+            (self.quick_yields, self.displaced) = (0, Duration::ZERO);
             return Some(self.suspension);
         }
+        let saved = TIME_SLICE / QUICK_YIELDS_PER_HALVING;
+        self.displaced = self.displaced.saturating_sub(saved);
         self.quick_yields += 1;
         if self.quick_yields == QUICK_YIELDS_PER_HALVING {
             self.suspension /= 2;
@@ -80,6 +92,17 @@ mod tests {
             assert_eq!(polling.suspension_after_yield(Duration::ZERO), None);
         }
         polling.suspension_after_yield(2 * TIME_SLICE).unwrap()
+    }
+
+    #[test]
+    fn short_processes_on_the_same_core_suspend_polling_only_if_they_are_frequent() {
+        let is_suspended = |quick_yields_between: u32| {
+            let mut polling = Polling::default();
+            let round = (0..quick_yields_between).map(|_| Duration::ZERO);
+            let mut yields = round.chain([2 * SPIN]).cycle().take(100_000);
+            yields.any(|duration| polling.suspension_after_yield(duration).is_some())
+        };
+        assert_eq!([50, 1000].map(is_suspended), [true, false]);
     }
 
     #[test]

@@ -16,11 +16,11 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::inject::has_stub;
-use super::{Batch, Events, InitialStack, Observed, RESERVED, Tasks, Tracee};
+use super::{Batch, Events, InitialStack, Observed, RESERVED, RelayedStreams, Tasks, Tracee};
 use crate::arch::{self, HOST_LAYOUT, RegisterLayout, Registers, stub};
 use crate::container::Containers;
 use crate::error::{Context as _, Result, unsupported};
-use crate::files::{FileCalls, FileId, Files};
+use crate::files::{FileCalls, Files};
 use crate::image::{CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
 use crate::sys::abi::SignalAction;
@@ -29,7 +29,7 @@ use crate::{CpuFeatures, RangeSet, procfs};
 
 /// Separates the randomized addresses of executables from those of other mappings.
 const MMAP_BASE_MIN: u64 = 0x6800_0000_0000;
-const EXAMINE: &str = "examine a new program";
+pub(super) const EXAMINE: &str = "examine a new program";
 
 /// One process of the job.
 #[derive(Debug, Default)]
@@ -58,7 +58,10 @@ pub(crate) struct Process {
     pub(super) stops_by_site: BTreeMap<u64, u64>,
     /// Whether the job has sent SIGKILL to the process.
     pub(super) expects_kill: bool,
-    /// Whether a thread of the parent has exited, which may have triggered `PR_SET_PDEATHSIG`.
+    /// The thread that has created the process, unless a restore has.
+    pub(super) creator: Option<Pid>,
+    /// Whether the creator or the parent's main thread has exited, which may have triggered
+    /// `PR_SET_PDEATHSIG`.
     pub(super) has_lost_parent_thread: bool,
     /// Whether the latest signal that stops a process has come from outside the job.
     pub(crate) is_stopped_externally: bool,
@@ -350,7 +353,7 @@ pub(crate) struct Target<'a> {
     pub(crate) file_calls: &'a mut FileCalls,
     pub(crate) code: &'a mut CodeFiles,
     pub(crate) containers: &'a Containers,
-    pub(crate) streams: [Option<FileId>; 3],
+    pub(crate) streams: RelayedStreams,
     /// Whether the job runs in a user namespace of its own.
     pub(crate) is_unprivileged: bool,
     /// The nanoseconds by which the job's monotonic clock is ahead of the companion's.

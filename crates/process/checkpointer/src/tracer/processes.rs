@@ -147,10 +147,10 @@ impl Processes {
         Ok(stack)
     }
 
-    /// Notes that a thread of process `pid` has exited.
-    pub(super) fn on_thread_exit(&mut self, pid: Pid) {
-        for child in self.by_id.values_mut().filter(|it| it.parent == pid) {
-            child.has_lost_parent_thread = true;
+    /// Notes that thread `tid` has exited.
+    pub(super) fn on_thread_exit(&mut self, tid: Pid) {
+        for child in self.by_id.values_mut() {
+            child.has_lost_parent_thread |= child.creator == Some(tid) || child.parent == tid;
         }
     }
 

@@ -72,6 +72,12 @@ impl Transfer {
     }
 }
 
+/// Returns whether the stopped `tracee`, which has these `registers`, would continue a transfer if
+/// the tracer resumed it.
+pub(crate) fn is_unfinished(tracee: Tracee, registers: Registers) -> bool {
+    continuation_registers(tracee, registers).is_some()
+}
+
 /// Returns whether the `result` of a system call shows that a signal or a stop has interrupted it.
 fn is_interruption(result: i64) -> bool {
     // Results from `-ERESTARTSYS` down are the kernel's internal requests for a restart.

@@ -8,14 +8,17 @@
 //! stays stopped (*parked*). A thread is *held* while it waits for pages that a restore is loading.
 //! A restored job may see other ids and clocks than the kernel has, which the tracer *translates*.
 
-use super::missing_pages::NeedsAllPages;
+use super::io_threads::{Call, Progress, Unparked};
+use super::missing_pages::{MissingPages, NeedsAllPages};
+use super::outside_commands::NewProgram;
 use super::tasks::NO_SIGNAL;
 use super::{
     Allocations, Exit, HAS_KCMP, HAS_PIDFD_GETFD, Host, InitialStack, Process, ProcessTree, Tracee,
-    translation,
+    ignore_gone, translation,
 };
 use crate::container::nested_ids;
 use crate::error::{Context as _, Result};
+use crate::files::Outcome;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::{self, Pid};
 
@@ -99,11 +102,35 @@ impl ProcessTree {
         self.tasks.resume(tracee.tid, NO_SIGNAL)
     }
 
+    /// Handles the pending replies of the I/O threads, each of which serves the system call of one
+    /// stopped (*parked*) thread. Returns whether there was any reply.
+    pub(super) fn handle_replies(&mut self, host: &mut dyn Host) -> Result<bool> {
+        let mut has_reply = false;
+        while let Some(progress) = self.io_threads.next_progress() {
+            has_reply = true;
+            if let Progress::Finished(call, outcome) = progress {
+                ignore_gone(outcome.and_then(|outcome| self.unpark(call, outcome)))?;
+            }
+        }
+        if has_reply {
+            self.io_threads.update_watchdog(host);
+        }
+        Ok(has_reply)
+    }
+
+    /// Continues the parked thread whose `call` an I/O thread has finished with `outcome`.
+    fn unpark(&mut self, call: Call, outcome: Outcome) -> Result<()> {
+        match call.unpark(&mut self.tasks, outcome)? {
+            Unparked::Released => Ok(()),
+            Unparked::AtExit(tracee) => self.on_syscall_stop(tracee),
+        }
+    }
+
     /// Handles the entry or the exit of a system call, for a thread that the tracer
     /// stops at every call, and resumes the thread.
     ///
     /// While a restore is still loading memory, a call first waits for the pages that it may touch.
-    pub(super) fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
+    fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
         let tid = tracee.tid;
         let call = ptrace::syscall(tid).context("read a system call")?;
         // Forget the timeout of an interrupted blocking call once that call is over.
@@ -113,7 +140,8 @@ impl ProcessTree {
         if call.has_returned() {
             self.on_syscall_exit(tracee, &call)?;
         } else if self.tasks.loading.is_some() {
-            return self.enter_call_while_loading(tracee, &call);
+            let mut missing_pages = MissingPages::new(&mut self.tasks, &mut self.processes);
+            return missing_pages.enter_call(&mut self.events, tracee, &call);
         }
         self.tasks.resume(tid, NO_SIGNAL)
     }
@@ -189,9 +217,14 @@ impl ProcessTree {
         // If the signal has interrupted a blocking call, restart that call unless a handler runs.
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
-        if self.try_to_emulate_cpu_query(tracee, &info)?
-            || sys::outside_signals::intercept(tid, &info)
-        {
+        let is_emulated = match self.cpu_mask {
+            Some(mask) => {
+                let process = self.processes.get(tracee.pid);
+                mask.try_to_emulate_query(&mut self.events, process, tracee, &info)?
+            }
+            None => false,
+        };
+        if is_emulated || sys::outside_signals::intercept(tid, &info) {
             return self.tasks.resume_interrupted(tid, NO_SIGNAL);
         }
 
@@ -205,7 +238,8 @@ impl ProcessTree {
         // A restored job may know the sender by another id than the kernel.
         translation::correct_sender(tid, info)?;
 
-        if let Err(NeedsAllPages) = self.load_pages_for_signal(tracee) {
+        let mut missing_pages = MissingPages::new(&mut self.tasks, &mut self.processes);
+        if let Err(NeedsAllPages) = missing_pages.load_for_signal(tracee) {
             self.tasks.hold(tid, signal);
             return Ok(());
         }
@@ -233,8 +267,16 @@ impl ProcessTree {
             }
         };
         let executed_path = stack.as_ref().and_then(InitialStack::executed_path);
-        self.recognize_command(pid, executed_path.unwrap_or_default(), stack.as_ref())?;
-        self.tasks.resume(pid, NO_SIGNAL)
+        let program = NewProgram {
+            process: self.processes.get(pid),
+            executed_path: executed_path.unwrap_or_default(),
+            stack: stack.as_ref(),
+        };
+        program.recognize_command(self.tasks.get(pid), &mut self.events, &self.files.recorder)?;
+        self.tasks.resume(pid, NO_SIGNAL)?;
+        // The tracer is idle while the program is loaded, and most programs then write something.
+        Tracee::main(pid).prepare_descriptor_access();
+        Ok(())
     }
 
     /// Prepares process `pid`, which has just executed a program, for checkpoints. Returns the
@@ -251,7 +293,9 @@ impl ProcessTree {
             }
             Ok(())
         })?;
-        self.apply_cpu_level_after_exec(pid)?;
+        if let Some(mask) = self.cpu_mask {
+            mask.apply_after_exec(&mut self.events, self.processes.get(pid))?;
+        }
         self.containers.warn_if_setuid(host, pid);
         Ok(stack)
     }
@@ -277,6 +321,7 @@ impl ProcessTree {
             is_process = self.tasks.get(child).id.pid == child;
             if is_process {
                 self.processes.on_forked(parent.pid, child);
+                self.processes.get(child).creator = Some(parent.tid);
                 // The child may have executed another program already.
                 if !self.processes.get(child).has_executed() {
                     self.tasks.get(child).rseq = self.tasks.get(parent.tid).rseq;
@@ -312,9 +357,7 @@ impl ProcessTree {
         if let Some(original) = self.containers.fuse_servers.on_exit(tid) {
             return self.on_fuse_server_exit(original, stop);
         }
-        if let Some(task) = &task {
-            self.processes.on_thread_exit(task.id.pid);
-        }
+        self.processes.on_thread_exit(tid);
         // Only a main thread, which is reported last, has the id of a process.
         let Some(process) = self.processes.on_exit(tid) else {
             return;

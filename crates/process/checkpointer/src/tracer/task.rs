@@ -95,6 +95,11 @@ impl Task {
             || self.is_opening_stat
     }
 
+    /// Makes the thread stop again when `call` returns.
+    pub(super) fn await_result(&mut self, call: Syscall) {
+        self.awaited_call = Some(call);
+    }
+
     /// Prepares to redirect the opening of its script, if the program `name` that this thread has
     /// just executed with `arguments` is an interpreter.
     pub(super) fn expect_script(&mut self, name: &str, arguments: &[&str]) {

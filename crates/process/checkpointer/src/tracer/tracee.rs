@@ -1,14 +1,17 @@
 //! Access to the memory and descriptors of a traced thread. The *companion* is this process,
 //! which traces the program.
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use rustix::fs::OFlags;
+use rustix::io::Errno;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -18,6 +21,12 @@ use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::abi::Buffer;
 use crate::sys::{self, Pid, ptrace};
+
+thread_local! {
+    /// The process whose descriptors this thread has most recently accessed. Opening and closing a
+    /// pidfd takes several times as long as using it.
+    static LATEST_PIDFD: RefCell<Option<(Pid, OwnedFd)>> = const { RefCell::new(None) };
+}
 
 /// A traced thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -152,11 +161,33 @@ impl Tracee {
         if !*HAS_PIDFD_GETFD {
             return pass_descriptor(self, number);
         }
-        let pid = rustix::process::Pid::from_raw(self.pid).ok_or(rustix::io::Errno::SRCH)?;
         // `rustix` rejects negative numbers. Substitute one that no process has open, so that the
         // call fails with `EBADF`.
         let number = if number < 0 { i32::MAX } else { number };
-        let process = pidfd_open(pid, PidfdFlags::empty())?;
-        Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?.into())
+        let duplicate = |pidfd: &OwnedFd| pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty());
+        LATEST_PIDFD.with_borrow_mut(|latest| {
+            if let Some((_, pidfd)) = latest.as_ref().filter(|(pid, _)| *pid == self.pid) {
+                match duplicate(pidfd) {
+                    // The pidfd may belong to an earlier process with the same id.
+                    Err(Errno::SRCH) => {}
+                    result => return Ok(result?.into()),
+                }
+            }
+            let (_, pidfd) = latest.insert((self.pid, self.open_pidfd()?));
+            Ok(duplicate(pidfd)?.into())
+        })
+    }
+
+    /// Makes this thread's next call of [`descriptor`](Self::descriptor) faster, if it concerns the
+    /// same process.
+    pub(super) fn prepare_descriptor_access(self) {
+        if *HAS_PIDFD_GETFD {
+            LATEST_PIDFD.set(self.open_pidfd().ok().map(|pidfd| (self.pid, pidfd)));
+        }
+    }
+
+    fn open_pidfd(self) -> rustix::io::Result<OwnedFd> {
+        let pid = rustix::process::Pid::from_raw(self.pid).ok_or(Errno::SRCH)?;
+        pidfd_open(pid, PidfdFlags::empty())
     }
 }

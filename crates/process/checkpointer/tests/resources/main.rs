@@ -12,6 +12,7 @@ use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use std::{env, fs};
 
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -31,6 +32,9 @@ const PROFILES: [(&str, &str); 3] = [
         "pidfd unshare layout terminal ipc segments seccomp limits epoll job_control threads socket_rights",
     ),
 ];
+
+/// Held by each test of sockets. Between two companions, another test could take its ports.
+static PORTS: Mutex<()> = Mutex::new(());
 
 fn main() -> Result<(), Failed> {
     #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
@@ -57,6 +61,8 @@ fn main() -> Result<(), Failed> {
 }
 
 fn test(source: &Path, profile: &str) -> Result<(), Failed> {
+    let name = source.file_name().unwrap_or_default().to_string_lossy();
+    let _ports = name.starts_with("socket").then(|| PORTS.lock());
     let (native, job) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let program = job.path().join("program");
     let flags = ["-pthread", "-lm", "-lrt", "-o"];

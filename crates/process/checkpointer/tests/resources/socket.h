@@ -54,8 +54,13 @@ static int server(int type, struct address name) {
     return it;
 }
 
+/* A TCP client is bound first. `connect` could choose a port that other connections of the host use
+ * too, which a restore cannot bind. */
 static int client(int type, struct address peer) {
     int it = socket(peer.any.sa_family, type, 0);
+    struct address any = {.v6 = {peer.any.sa_family}, .length = peer.length};
+    if (type == SOCK_STREAM && peer.any.sa_family != AF_UNIX)
+        CHECK(bind(it, &any.any, any.length) == 0);
     CHECK(connect(it, &peer.any, peer.length) == 0);
     return it;
 }

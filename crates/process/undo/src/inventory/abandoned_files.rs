@@ -7,11 +7,13 @@
 //! directory that the log mentions. Its `locate_old_path` takes a path from the checkpoint, and
 //! returns the object's present location and its node, if it has one.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::time::SystemTime;
 
-use super::recreate::AbandonedCopy;
-use super::{Catalog, Entry, Relocation, Role, Status, is_own};
+use serde::{Deserialize, Serialize};
+
+use super::{Catalog, Entry, Relocation, Status, is_own};
 use crate::error::Result;
 use crate::rollback::Context;
 use crate::rollback::scan::Scan;
@@ -20,57 +22,67 @@ use crate::{FileId, Location, Root};
 /// Maximum number of files that are remembered from before the latest move.
 const ABANDONED_MAX: usize = 1 << 14;
 
-impl Catalog {
-    /// Bounds the list of scratch files that the job has left behind on other hosts. Retains those
-    /// whose names the job still uses, and at most [`ABANDONED_MAX`] others. A forgotten file is
-    /// not deleted if the job returns to its host.
-    fn limit_abandoned(&mut self) {
-        let mut unused_name_count = 0;
-        self.abandoned.retain(|file, copies| {
-            if copies.is_empty() {
-                return false;
-            }
-            if self.entries.contains_key(file) {
-                return true;
-            }
-            unused_name_count += 1;
-            unused_name_count <= ABANDONED_MAX
-        });
+/// The state of a copy that the job has abandoned on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AbandonedCopy {
+    /// It is as the job has left it. A directory always counts as unmodified.
+    Unmodified,
+    /// Another process has written it since the job has left.
+    Modified,
+}
+
+/// The scratch files that the job has left on other hosts.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Abandoned {
+    /// The inodes that a name has on other hosts, each with the time at which the job had left.
+    copies: BTreeMap<Location, Vec<(FileId, SystemTime)>>,
+}
+
+impl Abandoned {
+    /// Notes that the job has left the copy `id` of `file` on a host at the time `left_at`.
+    pub(super) fn add_copy(&mut self, file: &Location, id: FileId, left_at: SystemTime) {
+        let copies = self.copies.entry(file.clone()).or_default();
+        copies.retain(|(copy, _)| !copy.is_same_inode(id));
+        copies.push((id, left_at));
+    }
+
+    /// Forgets the copy of `file` that has the inode of `id`.
+    pub(super) fn forget_copy(&mut self, file: &Location, id: FileId) {
+        let copies = self.copies.entry(file.clone()).or_default();
+        copies.retain(|(copy, _)| !copy.is_same_inode(id));
+    }
+
+    pub(super) fn contains(&self, file: &Location) -> bool {
+        self.copies.contains_key(file)
+    }
+
+    /// Returns the state of `file`, which has the status `now`, if it is a copy that the job has
+    /// abandoned on this host.
+    pub(super) fn state_of(&self, file: &Location, now: &Status) -> Option<AbandonedCopy> {
+        let copies = self.copies.get(file)?;
+        let (_, left_at) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
+        if now.modified <= Some(*left_at) || now.kind() == libc::S_IFDIR {
+            Some(AbandonedCopy::Unmodified)
+        } else {
+            Some(AbandonedCopy::Modified)
+        }
     }
 
     /// Returns whether `file` is an outdated copy that the job has left on this host earlier.
     pub(crate) fn is_outdated_copy(&self, root: &Root, file: &Location) -> bool {
-        if !self.abandoned.contains_key(file) {
+        if !self.copies.contains_key(file) {
             return false;
         }
         let path = root.resolve(file);
-        let is_unchanged = |now| self.abandoned_copy(file, &now) == Some(AbandonedCopy::Unmodified);
+        let is_unchanged = |now| self.state_of(file, &now) == Some(AbandonedCopy::Unmodified);
         Status::at(&path).is_some_and(is_unchanged) && is_own(&path)
-    }
-
-    /// Does the bookkeeping for scratch files, which are local to a host, before a rollback that
-    /// may run on another host than the job did. Deletes the outdated copies from an earlier stay
-    /// on this host, and bounds the list of such copies. Then logs the files whose ctime the
-    /// rollback will change, and the files that now remain on the previous host.
-    pub(crate) fn clean_up_scratch_copies(
-        &mut self,
-        context: &Context<'_>,
-        scan: &Scan,
-    ) -> Result<()> {
-        self.delete_outdated_copies(context)?;
-        self.limit_abandoned();
-        self.log_upcoming_ctime_changes(context, scan)?;
-
-        let newly_abandoned = self.find_newly_abandoned(context.root, scan);
-        self.log_relocation(context, &newly_abandoned, |batch| {
-            Relocation::Abandoned(batch, SystemTime::now())
-        })
     }
 
     /// Deletes the temporary files that the job has left on this host when it moved away earlier.
     fn delete_outdated_copies(&self, context: &Context<'_>) -> Result<()> {
         // In reverse order, a directory is emptied before it is removed.
-        for file in self.abandoned.keys().rev() {
+        for file in self.copies.keys().rev() {
             let path = context.root.resolve(file);
             if self.is_outdated_copy(context.root, file) {
                 // Fail if the job may be running on another host by now.
@@ -80,6 +92,44 @@ impl Catalog {
             }
         }
         Ok(())
+    }
+
+    /// Bounds the list of scratch files that the job has left behind on other hosts. Retains those
+    /// whose names are still in `entries`, and at most [`ABANDONED_MAX`] others. A forgotten file
+    /// is not deleted if the job returns to its host.
+    fn limit(&mut self, entries: &BTreeMap<Location, Entry>) {
+        let mut unused_name_count = 0;
+        self.copies.retain(|file, copies| {
+            if copies.is_empty() {
+                return false;
+            }
+            if entries.contains_key(file) {
+                return true;
+            }
+            unused_name_count += 1;
+            unused_name_count <= ABANDONED_MAX
+        });
+    }
+}
+
+impl Catalog {
+    /// Does the bookkeeping for scratch files, which are local to a host, before a rollback that
+    /// may run on another host than the job did. Deletes the outdated copies from an earlier stay
+    /// on this host, and bounds the list of such copies. Then logs the files whose ctime the
+    /// rollback will change, and the files that now remain on the previous host.
+    pub(crate) fn clean_up_scratch_copies(
+        &mut self,
+        context: &Context<'_>,
+        scan: &Scan,
+    ) -> Result<()> {
+        self.abandoned.delete_outdated_copies(context)?;
+        self.abandoned.limit(&self.entries);
+        self.log_upcoming_ctime_changes(context, scan)?;
+
+        let newly_abandoned = self.find_newly_abandoned(context.root, scan);
+        self.log_relocation(context, &newly_abandoned, |batch| {
+            Relocation::Abandoned(batch, SystemTime::now())
+        })
     }
 
     /// Logs which of the checkpoint's files the rollback is about to touch, so that a later restore
@@ -133,20 +183,6 @@ impl Catalog {
             }
         }
         files
-    }
-}
-
-impl Entry {
-    /// Returns whether an abandoned copy of this file may be deleted: it belongs to the job, and
-    /// the checkpoint can re-create it.
-    fn is_disposable(&self) -> bool {
-        let belongs_to_job = match self.role {
-            Role::Created => true,
-            // A file that the job has only changed counts if the checkpoint has its contents.
-            Role::Changed => self.stored.is_some(),
-            Role::Input | Role::Parent => false,
-        };
-        belongs_to_job && self.can_be_recreated()
     }
 }
 

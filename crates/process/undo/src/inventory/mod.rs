@@ -16,6 +16,7 @@
 mod abandoned_files;
 mod changes;
 mod checksums;
+mod entry;
 mod inode_numbers;
 mod output_files;
 mod position_marker;
@@ -42,10 +43,11 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::{FileId, Host, Location, RangeSet, Root};
+use crate::{FileId, Host, Location, Root};
 pub(super) use changes::Changes;
 pub use changes::Transaction;
-use checksums::{Checksums, Written};
+use checksums::Written;
+use entry::Entry;
 pub use inode_numbers::InodeNumbers;
 pub use position_marker::History;
 pub(super) use position_marker::Marker;
@@ -55,7 +57,7 @@ pub(super) use scratch_directories::remove_mounted_directories;
 pub(super) use scratch_space::ScratchSpace;
 pub use scratch_space::is_on_file_server;
 pub(super) use staged_files::Names;
-use stored_contents::Stored;
+use write_ahead_logs::OpenDatabases;
 
 /// Maximum number of bytes that a checkpoint reads for checksums before and during its pause.
 const SURVEY_BYTES_MAX: u64 = 512 << 20;
@@ -128,154 +130,6 @@ pub(super) enum Role {
     Created,
 }
 
-/// What a checkpoint knows about one name of a file.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Entry {
-    status: Status,
-    role: Role,
-    usage: Usage,
-    /// `S_IRUSR` and `S_IWUSR`, if a descriptor or mapping permits reading and writing.
-    access: u32,
-    /// Whether the program writes the file under locks, and the one that it holds at present.
-    uses_locks: bool,
-    lock: RangeLock,
-    is_scratch: bool,
-    /// Set for an [output file](crate::output_files), to the first standard stream that it is on.
-    output: Option<usize>,
-    /// Whether the file is [staged](staged_files), and the program has not changed it.
-    is_staged: bool,
-    /// Whether the user owns the file. It is only determined in scratch space.
-    is_own: bool,
-    /// The target of a symbolic link.
-    target: OsString,
-    checksums: Checksums,
-    stored: Option<Stored>,
-    /// Whether the program has changed the file since `status` was read.
-    is_touched: bool,
-    /// Whether `status` was found to be out of date while the program was running.
-    is_suspect: bool,
-}
-
-/// Whether an entry still belongs in the catalog after its metadata has been read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Refreshed {
-    Needed,
-    /// The file is gone, is one of Plurix's hidden files, or is of a kind that a restore ignores.
-    Unneeded,
-}
-
-impl Refreshed {
-    fn is_needed(self) -> bool {
-        self == Self::Needed
-    }
-}
-
-impl Entry {
-    fn invalidate(&mut self, bytes: &RangeSet) {
-        self.checksums.invalidate(bytes);
-        if let Some(stored) = &mut self.stored {
-            stored.invalidate(bytes);
-        }
-    }
-
-    /// Returns whether the job has created or changed the file.
-    fn is_written_by_job(&self) -> bool {
-        matches!(self.role, Role::Changed | Role::Created)
-    }
-
-    /// Returns whether the program has closed the file, which is outside scratch space.
-    fn is_closed_permanent_file(&self) -> bool {
-        self.usage == Usage::Closed && !self.is_scratch
-    }
-
-    /// Returns whether this is a file of the host's operating system that the program only reads.
-    fn is_system(&self, location: &Location) -> bool {
-        self.role == Role::Input && !self.is_own && scratch_space::is_system(location)
-    }
-
-    /// Reads the metadata of the file at `location` into this entry of the checkpoint's file list,
-    /// and classifies it again.
-    fn refresh(
-        &mut self,
-        root: &Root,
-        scratch_space: &ScratchSpace,
-        location: &Location,
-    ) -> Refreshed {
-        let path = root.resolve(location);
-        let metadata = match fs::symlink_metadata(&path) {
-            Ok(metadata) if !location.is_hidden() => metadata,
-            _ => return Refreshed::Unneeded,
-        };
-        self.set_status(Status::of(&metadata));
-        self.is_scratch = self.counts_as_scratch(scratch_space, location);
-        // The owner matters only in scratch space, which is shared with other users.
-        self.is_own = self.is_scratch && is_own(&path);
-        if metadata.is_symlink() {
-            self.target = fs::read_link(&path).unwrap_or_default().into();
-        }
-        let is_open_directory = metadata.is_dir() && self.usage != Usage::Closed;
-        if metadata.is_file()
-            || self.is_needed_non_file(location, &metadata)
-            || (is_open_directory && scratch_space.is_permanent_user_data(location, &path))
-        {
-            Refreshed::Needed
-        } else {
-            Refreshed::Unneeded
-        }
-    }
-
-    fn counts_as_scratch(&self, scratch_space: &ScratchSpace, location: &Location) -> bool {
-        let is_standard_stream = self.output.is_some();
-        if is_standard_stream {
-            return false;
-        }
-        // An input counts only in a temporary directory, whereas a written file may also be on
-        // another local disk.
-        match self.role {
-            Role::Input => scratch_space.is_temporary(location),
-            Role::Parent => true,
-            Role::Changed | Role::Created => scratch_space.is_scratch(location),
-        }
-    }
-
-    /// Returns whether a checkpoint must list this object at `location`, which is not a regular
-    /// file, and has `metadata`.
-    fn is_needed_non_file(&self, location: &Location, metadata: &Metadata) -> bool {
-        let can_be_recreated =
-            metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
-        let is_mere_input = self.role == Role::Input && !self.is_staged;
-        if !can_be_recreated || is_mere_input {
-            return false;
-        }
-        // Scratch objects must move with the job. Subdirectories of the job's directory, whose
-        // locations are relative, are listed so that their inode numbers are preserved.
-        self.is_scratch || (metadata.is_dir() && location.path().is_relative())
-    }
-
-    /// Replaces the file's metadata with `now`. Discards the checksums and stored pages that the
-    /// difference shows to be outdated: all of them if the file was replaced or written by another
-    /// process, and otherwise those after the smaller of the two sizes.
-    fn set_status(&mut self, now: Status) {
-        let then = std::mem::replace(&mut self.status, now);
-        // If the file on standard output or error has grown, assume that the job's caller has
-        // appended to it, which leaves the earlier bytes valid.
-        let has_output_grown = self.output.is_some() && now.size > then.size;
-        // The modification time has changed although the program has not touched the file.
-        let has_foreign_write =
-            !self.is_touched && now.modified != then.modified && !has_output_grown;
-        if now.id != then.id {
-            self.checksums = Checksums::default();
-            self.stored = None;
-        } else if has_foreign_write {
-            self.invalidate(&RangeSet::from(0..u64::MAX));
-        } else if now.size != then.size {
-            self.invalidate(&RangeSet::from(now.size.min(then.size)..u64::MAX));
-        }
-        self.is_touched = false;
-        self.is_suspect = false;
-    }
-}
-
 /// Opens the regular file at `path` with the `access` mode, if it is the file `id`.
 fn open(path: &Path, id: FileId, access: OFlags) -> io::Result<File> {
     let file = crate::access::open(path, access | OFlags::NOFOLLOW | OFlags::NONBLOCK)?;
@@ -315,8 +169,7 @@ pub(super) fn is_own(path: &Path) -> bool {
 pub(super) struct Catalog {
     entries: BTreeMap<Location, Entry>,
     pub(super) scratch_space: ScratchSpace,
-    /// The files that the job has left on other hosts.
-    abandoned: recreate::Abandoned,
+    pub(super) abandoned: abandoned_files::Abandoned,
     /// Whether scratch files have been re-created.
     has_moved: bool,
     /// The [staged](staged_files) files that are not in `entries`.
@@ -344,6 +197,10 @@ impl Catalog {
     pub(super) fn files_open_for_reading(&self) -> impl Iterator<Item = &Location> {
         self.files()
             .filter(|file| self.entries[*file].access & libc::S_IRUSR != 0)
+    }
+
+    pub(super) fn open_databases(&self) -> OpenDatabases<'_> {
+        OpenDatabases::new(&self.entries)
     }
 
     /// Reads the metadata of the listed files that may have changed since it was last read, and

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::write_ahead_logs::MergedLog;
+use super::write_ahead_logs::MergedLogs;
 use super::{Catalog, Marker, Role, Status};
 use crate::error::{Error, Result};
 use crate::log::change_set::ChangeSet;
@@ -31,8 +31,7 @@ pub(crate) struct Recovery {
     pub(super) substituted: BTreeSet<Location>,
     /// The files on standard output and standard error that have lost what the job has printed.
     pub(super) outputs_to_refill: Vec<Location>,
-    /// The SQLite write-ahead logs to put back, which other processes have merged and deleted.
-    pub(super) merged_logs: Vec<MergedLog>,
+    pub(super) merged_logs: MergedLogs,
 }
 
 impl Catalog {
@@ -127,7 +126,8 @@ impl Recovery {
             return Err(Error::Incompatible(text.to_owned()));
         }
 
-        recovery.merged_logs = recovery.catalog.find_merged_logs(root, changes);
+        let databases = recovery.catalog.open_databases();
+        recovery.merged_logs = databases.find_merged_logs(root, changes);
         recovery.unlist_lost_staged_files(root);
         recovery.prepare_scratch_directories(root)?;
         Ok(recovery)

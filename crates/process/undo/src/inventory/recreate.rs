@@ -20,7 +20,6 @@ use rustix::fs::{CWD, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::scratch_directories::create_or_mount_directory;
-use super::write_ahead_logs::MergedLog;
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
 use crate::access::create_private;
 use crate::error::{Context as _, Error, Result};
@@ -31,18 +30,6 @@ use crate::{FileId, Files, Host, LoadPages, Location, OnConflict, Policy, Root, 
 
 /// Number of files in one undo record.
 const BATCH_FILES: usize = 1024;
-
-/// The inodes that a name has on other hosts, each with the time at which the job had left.
-pub(super) type Abandoned = BTreeMap<Location, Vec<(FileId, SystemTime)>>;
-
-/// The state of a copy that the job has abandoned on this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AbandonedCopy {
-    /// It is as the job has left it. A directory always counts as unmodified.
-    Unmodified,
-    /// Another process has written it since the job has left.
-    Modified,
-}
 
 /// A change of the inodes that the job owns. It stays in the undo log until a checkpoint has it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -71,9 +58,7 @@ impl Catalog {
                 Relocation::Abandoned(_, time) => {
                     // Remember the copy and the time, so that it is recognized as outdated if the
                     // job returns to that host.
-                    let copies = self.abandoned.entry(file.clone()).or_default();
-                    copies.retain(|(copy, _)| !copy.is_same_inode(*id));
-                    copies.push((*id, *time));
+                    self.abandoned.add_copy(file, *id, *time);
                 }
                 Relocation::Recreated(_) => self.on_recreated(file, *id),
             }
@@ -83,23 +68,10 @@ impl Catalog {
     /// Notes that `file` has been re-created with the identity `id`.
     fn on_recreated(&mut self, file: &Location, id: FileId) {
         // The new file may reuse the inode of an abandoned one.
-        let copies = self.abandoned.entry(file.clone()).or_default();
-        copies.retain(|(copy, _)| !copy.is_same_inode(id));
+        self.abandoned.forget_copy(file, id);
         if let Some(entry) = self.entries.get_mut(file) {
             entry.status.id = id;
             self.has_moved |= entry.is_scratch && entry.stored.is_some();
-        }
-    }
-
-    /// Returns the state of `file`, which has the status `now`, if it is a copy that the job has
-    /// abandoned on this host.
-    pub(super) fn abandoned_copy(&self, file: &Location, now: &Status) -> Option<AbandonedCopy> {
-        let copies = self.abandoned.get(file)?;
-        let (_, left_at) = copies.iter().find(|(copy, _)| copy.is_same_inode(now.id))?;
-        if now.modified <= Some(*left_at) || now.kind() == libc::S_IFDIR {
-            Some(AbandonedCopy::Unmodified)
-        } else {
-            Some(AbandonedCopy::Modified)
         }
     }
 
@@ -197,7 +169,7 @@ impl Catalog {
         let root = context.root;
         let mut in_use_again = Vec::new();
         for (location, _) in self.scratch_directories() {
-            if self.abandoned.contains_key(location) {
+            if self.abandoned.contains(location) {
                 let now = Status::at(&root.resolve(location)).unwrap_or_default();
                 in_use_again.push((location.clone(), now.id));
             }
@@ -236,11 +208,6 @@ impl Catalog {
 }
 
 impl Entry {
-    /// Returns whether the checkpoint has everything that is needed to create the file again.
-    pub(super) fn can_be_recreated(&self) -> bool {
-        self.stored.is_some() || self.status.kind() != libc::S_IFREG
-    }
-
     /// Fails if another user may have planted something in place of the scratch directory that this
     /// entry describes, to read or replace the program's files. `now` is the status of what is at
     /// `location`.
@@ -355,7 +322,7 @@ impl Recovery {
     ) -> Result<BTreeMap<Location, Arc<File>>> {
         let root = context.root;
         let new_directories = self.catalog.recreate_directories(context)?;
-        self.restore_merged_logs(root)?;
+        self.merged_logs.restore(root)?;
 
         // Drafts are the temporary names of re-created files, and are removed even after an error.
         let mut drafts = Vec::new();
@@ -368,16 +335,6 @@ impl Recovery {
         // A directory may have been read-only, so it gets its mode only after its entries exist.
         self.restore_directory_modes(root, &new_directories)?;
         self.create_substitutes(root, load_pages)
-    }
-
-    /// Puts back the SQLite write-ahead logs that another process has merged into their databases
-    /// and deleted. The `backup` of each is a hard link that the checkpoint has made.
-    fn restore_merged_logs(&self, root: &Root) -> Result<()> {
-        for MergedLog { log, backup, .. } in &self.merged_logs {
-            let linked = fs::hard_link(backup, root.resolve(log));
-            linked.context(format_args!("re-create {}", root.describe(log)))?;
-        }
-        Ok(())
     }
 
     /// Gives `directories`, in which each precedes its subdirectories, their modes from the
@@ -425,7 +382,7 @@ impl Recovery {
         if !self.merged_logs.is_empty() {
             // Another process has merged a write-ahead log into its database. A second rollback to
             // this checkpoint could no longer verify that database, so request a new checkpoint.
-            files.recorder.state().other_writers.needs_checkpoint = true;
+            files.recorder.state().other_writers.request_checkpoint();
         }
         self.catalog.note_lost_staged_files(files, policy);
         // The program must continue to see the old inode numbers of re-created files.
@@ -515,7 +472,7 @@ impl Recovery {
     fn warn_of_unshared_files(&self, context: &Context<'_>) {
         // SQLite deletes its auxiliary files when another process merges the write-ahead log.
         let is_unexpected = |file: &&Location| {
-            !self.catalog.entries[*file].is_scratch && !self.belongs_to_merged_database(file)
+            !self.catalog.entries[*file].is_scratch && !self.merged_logs.has_database_of(file)
         };
         let unexpected = self.missing.iter().filter(is_unexpected);
         let names = Vec::from_iter(unexpected.map(|file| context.root.describe(file)));

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Entry, Inventory, Recovery, Role, Status, Usage, is_own};
+use super::{Entry, Inventory, Recovery, Role, Status, is_own};
 use crate::access::readable_entries;
 use crate::error::{Error, Result};
 use crate::log::record::{Note, Record};
@@ -138,12 +138,6 @@ fn refusal(path: &Path, problem: &str) -> Error {
     ))
 }
 
-impl Entry {
-    pub(super) fn is_unused_staged_file(&self) -> bool {
-        self.is_staged && self.usage == Usage::Closed
-    }
-}
-
 /// Returns whether `file` belongs to Plurix, for example as the data directory of a page server.
 fn belongs_to_plurix(file: &Path) -> bool {
     let has = |name| file.join(name).is_file() || file.join("server-1").join(name).is_file();
@@ -257,22 +251,20 @@ impl Inventory {
     }
 }
 
-impl Catalog {
+impl Recovery {
     /// Returns the program's temporary directories that have the same inode as at the checkpoint.
     fn surviving_temporary_directories(&self, root: &Root) -> Vec<Location> {
-        let mut directories = self.scratch_space.named.clone();
+        let mut directories = self.catalog.scratch_space.named.clone();
         directories.retain(|directory| {
             let now = Status::at(&root.resolve(directory));
-            match (now, self.entries.get(directory)) {
+            match (now, self.catalog.entries.get(directory)) {
                 (Some(now), Some(then)) => now.id.is_same_inode(then.status.id),
                 _ => false,
             }
         });
         directories
     }
-}
 
-impl Recovery {
     /// Returns whether `file` is an unused staged file that will be missing after the rollback.
     fn is_lost_staged_file(&self, file: &Location, entry: &Entry) -> bool {
         if !entry.is_unused_staged_file() {
@@ -289,7 +281,7 @@ impl Recovery {
     /// This applies to files that cannot be re-created, and to those that another process has
     /// deleted on purpose.
     pub(super) fn unlist_lost_staged_files(&mut self, root: &Root) {
-        let surviving_directories = self.catalog.surviving_temporary_directories(root);
+        let surviving_directories = self.surviving_temporary_directories(root);
         // In reverse order, a directory is examined after its children.
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
             let entry = &self.catalog.entries[&file];

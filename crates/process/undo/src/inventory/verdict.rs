@@ -47,13 +47,6 @@ pub(super) struct Present<'a> {
     pub(super) is_in_undo_log: bool,
 }
 
-impl Entry {
-    /// Returns whether a file with the status `now` is too short for the program to continue.
-    pub(super) fn has_shrunk(&self, now: Status) -> bool {
-        now.size < self.checksums.required_size(self.status.size)
-    }
-}
-
 /// The facts about a file of the checkpoint that still exists.
 #[derive(Clone, Copy)]
 pub(super) struct Comparison<'a> {

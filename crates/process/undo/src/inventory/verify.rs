@@ -17,8 +17,8 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+use super::abandoned_files::AbandonedCopy;
 use super::checksums::Likeness;
-use super::recreate::AbandonedCopy;
 use super::verdict::{Comparison, Present, REFUSE_OTHER_FILE, Verdict, judge_missing};
 use super::{Entry, RangeLock, Recovery, Status, Usage, is_own, open, read_padded};
 use crate::access::readable_entries;
@@ -126,7 +126,7 @@ impl Recovery {
             if entry.status.kind() == libc::S_IFDIR || entry.output.is_some() {
                 continue;
             }
-            if self.merged_files().any(|merged| merged == file) {
+            if self.merged_logs.files().any(|merged| merged == file) {
                 continue;
             }
             let present = self.predict_file(root, scan, plan, file);
@@ -137,13 +137,6 @@ impl Recovery {
             });
         }
         files
-    }
-
-    /// Iterates over the SQLite write-ahead logs that another process has merged, and over their
-    /// databases. A merge is harmless, so these files may differ from the checkpoint.
-    fn merged_files(&self) -> impl Iterator<Item = &Location> {
-        let merged_logs = self.merged_logs.iter();
-        merged_logs.flat_map(|merged| [&merged.database, &merged.log])
     }
 
     /// Checks, before the rollback changes anything, that each file of the checkpoint will
@@ -169,7 +162,9 @@ impl Recovery {
         // would stay as they are. Fail if one of them is part of an open SQLite database.
         if context.policy.on_conflict != OnConflict::RollBack {
             for kept in &plan.conflicting_paths {
-                self.catalog.check_write_ahead_log(root, kept)?;
+                self.catalog
+                    .open_databases()
+                    .check_not_part_of_any(root, kept)?;
             }
         }
         self.check_unlisted_objects_exist(root, open_files)?;
@@ -302,7 +297,7 @@ impl Recovery {
         findings: &mut Findings,
     ) -> Result<()> {
         let root = context.root;
-        let merged_files = self.merged_files().cloned();
+        let merged_files = self.merged_logs.files().cloned();
         findings.with_outdated_checksums.extend(merged_files);
 
         // Predict the state of every file first, because hard links are counted across all names.
@@ -349,7 +344,9 @@ impl Recovery {
                 root.describe(file)
             )));
         }
-        self.catalog.check_write_ahead_log(root, file)
+        self.catalog
+            .open_databases()
+            .check_not_part_of_any(root, file)
     }
 
     /// Warns of the differences from the checkpoint that do not stop the restore: lost hard links,
@@ -407,7 +404,7 @@ impl Recovery {
             return Ok(Verdict::Keep);
         }
         // When the job moved to another host, it may have abandoned an outdated copy on this one.
-        match self.catalog.abandoned_copy(file, &present.status) {
+        match self.catalog.abandoned.state_of(file, &present.status) {
             Some(AbandonedCopy::Unmodified) if entry.can_be_recreated() => {
                 return Ok(Verdict::Recreate);
             }

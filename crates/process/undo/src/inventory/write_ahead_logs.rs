@@ -8,22 +8,24 @@
 //! After any other change to the database, the job must not continue. Its log would override the
 //! pages of the other process, and corrupt the database.
 //!
-//! The `Catalog` is a checkpoint's list of files. *Backups* are files that Plurix retains for a
-//! restore, in hidden directories on the same file system as the originals.
+//! *Backups* are files that Plurix retains for a restore, in hidden directories on the same file
+//! system as the originals.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use super::{Catalog, RangeLock, Recovery, Status, Usage};
+use super::{Entry, RangeLock, Status, Usage};
+use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::{Error, FileId, Location, Recorder, Result, Root};
 
 /// A write-ahead log that another process has copied into its database and deleted.
 #[derive(Debug)]
-pub(super) struct MergedLog {
-    pub(super) database: Location,
-    pub(super) log: Location,
-    pub(super) backup: PathBuf,
+struct MergedLog {
+    database: Location,
+    log: Location,
+    backup: PathBuf,
 }
 
 fn backup_name(log: FileId) -> String {
@@ -38,12 +40,21 @@ struct OpenDatabase<'a> {
     log_status: Status,
 }
 
-impl Catalog {
+/// The SQLite databases in a checkpoint's list of files that the program had open in WAL mode.
+pub(crate) struct OpenDatabases<'a> {
+    entries: &'a BTreeMap<Location, Entry>,
+}
+
+impl<'a> OpenDatabases<'a> {
+    pub(super) fn new(entries: &'a BTreeMap<Location, Entry>) -> Self {
+        Self { entries }
+    }
+
     /// Makes a hard link in a backup directory to the write-ahead log of each open SQLite database.
     /// Another process that queries the database while the job is down deletes that
     /// log, and a restore puts it back from this link.
     pub(crate) fn retain_write_ahead_logs(&self, recorder: &Recorder) -> Result<()> {
-        for database in self.open_databases() {
+        for database in self.iter() {
             let (log, log_id) = (database.log, database.log_status.id);
             let name = backup_name(log_id);
             // `store_backup` passes a backup directory on the log's device to the closure. Its
@@ -59,7 +70,7 @@ impl Catalog {
 
     /// Iterates over the SQLite databases that the program had open in WAL mode at the checkpoint,
     /// apart from scratch files. They are recognized by a read lock and an open file `NAME-wal`.
-    fn open_databases(&self) -> impl Iterator<Item = OpenDatabase<'_>> {
+    fn iter(&self) -> impl Iterator<Item = OpenDatabase<'_>> {
         // A connection in WAL mode holds a read lock on its database until it is closed.
         let locked = self
             .entries
@@ -82,8 +93,8 @@ impl Catalog {
     /// Fails if the program had `file` open as an SQLite database in WAL mode, or as the log of
     /// one. Call this for a file that would keep another process's changes: the program's outdated
     /// log would override those pages, which not even `--on-conflict` permits.
-    pub(super) fn check_write_ahead_log(&self, root: &Root, file: &Location) -> Result<()> {
-        let mut databases = self.open_databases();
+    pub(super) fn check_not_part_of_any(&self, root: &Root, file: &Location) -> Result<()> {
+        let mut databases = self.iter();
         let Some(open) = databases.find(|open| open.database == file || open.log == file) else {
             return Ok(());
         };
@@ -96,11 +107,13 @@ impl Catalog {
     }
 
     /// Returns the logs that other processes have copied into their databases since the checkpoint.
-    pub(super) fn find_merged_logs(&self, root: &Root, changes: &ChangeSet) -> Vec<MergedLog> {
-        let databases = self.open_databases();
-        databases
-            .filter_map(|it| it.find_merged_log(root, changes))
-            .collect()
+    pub(super) fn find_merged_logs(&self, root: &Root, changes: &ChangeSet) -> MergedLogs {
+        let logs = self
+            .iter()
+            .filter_map(|it| it.find_merged_log(root, changes));
+        MergedLogs {
+            logs: logs.collect(),
+        }
     }
 }
 
@@ -144,10 +157,38 @@ impl OpenDatabase<'_> {
     }
 }
 
-impl Recovery {
+/// The SQLite write-ahead logs to put back, which other processes have merged and deleted.
+#[derive(Debug, Default)]
+pub(super) struct MergedLogs {
+    logs: Vec<MergedLog>,
+}
+
+impl MergedLogs {
+    pub(super) fn is_empty(&self) -> bool {
+        self.logs.is_empty()
+    }
+
+    /// Iterates over the SQLite write-ahead logs that another process has merged, and over their
+    /// databases. A merge is harmless, so these files may differ from the checkpoint.
+    pub(super) fn files(&self) -> impl Iterator<Item = &Location> {
+        self.logs
+            .iter()
+            .flat_map(|merged| [&merged.database, &merged.log])
+    }
+
+    /// Puts back the SQLite write-ahead logs that another process has merged into their databases
+    /// and deleted. The `backup` of each is a hard link that the checkpoint has made.
+    pub(super) fn restore(&self, root: &Root) -> Result<()> {
+        for MergedLog { log, backup, .. } in &self.logs {
+            let linked = fs::hard_link(backup, root.resolve(log));
+            linked.context(format_args!("re-create {}", root.describe(log)))?;
+        }
+        Ok(())
+    }
+
     /// Returns whether `file` belongs to the database of a [`MergedLog`].
-    pub(super) fn belongs_to_merged_database(&self, file: &Location) -> bool {
-        let mut databases = self.merged_logs.iter().map(|it| it.database.path());
+    pub(super) fn has_database_of(&self, file: &Location) -> bool {
+        let mut databases = self.logs.iter().map(|it| it.database.path());
         databases.any(|it| crate::shared_paths::is_journal_of(file.path(), it))
     }
 }

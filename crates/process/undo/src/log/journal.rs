@@ -234,13 +234,14 @@ impl Journal {
     }
 
     /// Makes all further changes wait until the records so far are durable.
-    pub(crate) fn require_sync(&self) {
+    pub(crate) fn require_sync_before_next_change(&self) {
         let mut queue = lock(&self.queue);
         queue.required_end = queue.end;
     }
 
     /// Syncs the log if records that must precede the next change are not durable yet, as after
-    /// `require_sync` or when the ring is half full. Fails if the journal has failed before.
+    /// `require_sync_before_next_change` or when the ring is half full. Fails if the journal has
+    /// failed before.
     pub(crate) fn sync_if_required(&self) -> Result<()> {
         let queue = lock(&self.queue);
         queue.check_not_failed()?;

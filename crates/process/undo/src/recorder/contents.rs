@@ -1,63 +1,54 @@
-//! Operations on the contents and the attributes of one object, apart from [writes](super::write).
+//! Operations on the contents and the attributes of one object.
 //!
 //! Each reserves and claims its [`Target`], saves the bytes that it destroys, and brackets the
-//! thread's call with [`Recorder::begin_change`] and [`Recorder::end_change`].
+//! thread's call with [`Target::begin_change`] and [`Target::end_change`].
 //!
 //! To *reserve* an object excludes other requests, and to *claim* it records its original state in
 //! the undo log. An object that is subject to rollbacks has a *node* in the change set of the
 //! *epoch*, the time since the last checkpoint. A *grant* lets the program write a file on the
 //! *fast path*, without a request to the recorder.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::ops::Range;
+use std::path::PathBuf;
 
 use libc::{
     EOPNOTSUPP, FALLOC_FL_COLLAPSE_RANGE, FALLOC_FL_INSERT_RANGE, FALLOC_FL_KEEP_SIZE, c_int,
 };
+use rustix::fs::{OFlags, fcntl_getfl};
 
+use super::lease::Request;
+use super::target::Target;
 use super::write::Pattern;
-use super::{INSPECT, Recorder, Reservation, State};
+use super::{INSPECT, Recorder, is_full};
+use crate::backup::BeforeImage;
 use crate::error::Context as _;
 use crate::log::change_set::NodeId;
-use crate::log::grant_table::SlotGuard;
 use crate::log::record::{Change, ChangeKind, Event};
-use crate::nfs::FileSystem;
-use crate::{Caller, FileId, Outcome, Result, Stat};
+use crate::{Caller, Lock, Outcome, RangeSet, Result, Stat, Write, procfs};
 
-/// An object that a request has reserved. No thread of the job can change it meanwhile.
-pub(super) struct Target<'a> {
-    pub(super) file: &'a File,
-    pub(super) stat: Stat,
-    /// `None` if the object is not rolled back.
-    pub(super) node: Option<NodeId>,
-    pub(super) file_system: FileSystem,
-    /// The slot of the object's revoked grant, on which other threads wait.
-    pub(super) revoked_slot: Option<SlotGuard<'a>>,
-    _reservation: Reservation<'a>,
-}
+/// Stands in for a thread whose mapping outlasts an epoch.
+struct MappingOwner;
 
-impl Target<'_> {
-    /// Returns whether a rollback would undo changes to the object, so that they need records.
-    pub(super) fn is_rolled_back(&self) -> bool {
-        self.node.is_some()
-    }
-}
-
-impl State {
-    /// Notes for the next checkpoint that `range` of a file has changed.
-    pub(super) fn on_written(&mut self, id: FileId, range: Range<u64>) {
-        self.valid_survey_results.remove(&id);
-        if let Some(file) = self.unnamed.get_mut(&id) {
-            file.written.insert(range.clone());
-        }
-        self.space.count_unchecked_bytes(range.end - range.start);
-        self.inventory_changes.on_written(id, range);
+impl Caller for MappingOwner {
+    fn execute(&mut self) -> Option<i64> {
+        None
     }
 
-    /// Like [`on_written`](Self::on_written), for an append to a log.
-    pub(super) fn on_appended(&mut self, id: FileId, range: Range<u64>) {
-        self.on_written(id, range);
-        self.inventory_changes.mark_as_log(id);
+    fn locate(&mut self, file: &File) -> Vec<PathBuf> {
+        Vec::from_iter(fs::read_link(procfs::path_of(file)))
+    }
+
+    fn has_same_rights(&mut self) -> bool {
+        false
+    }
+
+    fn lock(&mut self) -> Option<Lock> {
+        None
+    }
+
+    fn is_alone(&self) -> bool {
+        false
     }
 }
 
@@ -67,17 +58,13 @@ impl Recorder {
     ///
     /// If the file is subject to rollbacks, this also claims it, that is, records its original
     /// state.
-    pub(super) fn prepare_target<'a>(
-        &'a self,
-        caller: &mut dyn Caller,
-        file: &'a File,
-    ) -> Result<Target<'a>> {
+    fn prepare_target<'a>(&'a self, caller: &mut dyn Caller, file: &'a File) -> Result<Target<'a>> {
         let id = Stat::identify(file).context(INSPECT)?.id;
 
         // Exclude other threads' operations, and then fast-path writes, by revoking the grant that
         // permits them.
         let reservation = self.reservations.reserve(id);
-        let revoked_slot = self.revoke_grant(id)?;
+        let revoked_slot = self.grants().revoke(id)?;
 
         if let Some(output) = self.root.output(id) {
             output.check_not_truncated(&self.root, &*self.host, &self.journal)?;
@@ -88,71 +75,45 @@ impl Recorder {
 
         // The paths that the user has declared with `--shared` are never rolled back.
         let node = self
-            .find_or_add_node(caller, file, &stat)?
+            .nodes()
+            .find_or_add(caller, file, &stat)?
             .filter(|node| !self.has_shared_path(*node));
         if let Some(node) = node {
-            self.ensure_claimed(node, file, &stat)?;
+            self.claims().ensure_claimed(node, file, &stat)?;
         }
-        let file_system = self.file_system(file, &stat);
+        let file_system = self.log.file_system(file, &stat);
         Ok(Target {
             file,
             stat,
             node,
             file_system,
+            output: self.root.output(stat.id),
             revoked_slot,
             _reservation: reservation,
         })
     }
 
-    /// Records that the job is about to change `target`, which will then have `next_size` bytes.
-    /// Waits until the log is durable enough for the change to start. Call `end_change` afterward.
-    pub(super) fn begin_change(
-        &self,
-        target: &Target<'_>,
-        kind: ChangeKind,
-        next_size: u64,
-    ) -> Result<()> {
-        if target.is_rolled_back() {
-            let change = Change {
-                kind,
-                size: target.stat.version.size,
-                next_size,
-            };
-            self.announce_change(target.stat.id, Event::Changing(change));
-        }
-        // Even a change without a record must wait, because this also checks that the job may still
-        // change files at all.
-        self.journal.wait_before_change()
+    /// Returns whether `node` has a path that `--shared` exempts from rollbacks.
+    fn has_shared_path(&self, node: NodeId) -> bool {
+        !self.shared_paths.is_empty()
+            && self
+                .state()
+                .changes
+                .location(node)
+                .is_some_and(|it| self.shared_paths.contains(&it))
     }
 
-    /// Finishes the change that `begin_change` has announced: reads the new version (size and
-    /// times) of `target`, stores it there, and records it. A version that the announced change
-    /// cannot explain is recorded as the work of another process.
-    pub(super) fn end_change(&self, target: &mut Target<'_>) {
-        let id = target.stat.id;
-        let before = target.stat.version;
-        // This can fail on NFS, where another client can delete an open file. The change then
-        // remains recorded as unfinished.
-        let Ok(Stat { version: after, .. }) = Stat::of(target.file) else {
-            return;
-        };
-        target.stat.version = after;
-
-        // Track the size of redirected output, so that a truncation by others is noticed.
-        if let Some(output) = self.root.output(id) {
-            output.on_changed(after.size);
+    /// Records and performs a call of the `write` family, after saving the bytes that it
+    /// overwrites. Then tries to issue a grant, which lets the program make similar writes without
+    /// a request.
+    pub(super) fn write(&self, caller: &mut dyn Caller, write: &Write) -> Result<Outcome> {
+        let flags = fcntl_getfl(&write.file).context(INSPECT)?;
+        // These calls fail or write nothing.
+        if flags & OFlags::RWMODE == OFlags::RDONLY || write.length == 0 {
+            return Ok(Outcome::Proceed);
         }
-
-        // A file without a node is never rolled back, so it needs no record.
-        let Some(node) = target.node else {
-            return;
-        };
-        let is_own_change = self.state().changes[node].is_explained_by_job(after);
-        if is_own_change {
-            self.record_own_version(id, before, after);
-        } else {
-            self.record_event(id, Event::Foreign(after));
-        }
+        let target = self.prepare_target(caller, &write.file)?;
+        self.writer().write(caller, target, write, flags)
     }
 
     /// Saves the old bytes in `range` of `target`, and then records and performs the call of the
@@ -164,13 +125,13 @@ impl Recorder {
         range: Range<u64>,
         next_size: u64,
     ) -> Result<Outcome> {
-        self.save_old_contents(target, range.clone())?;
-        self.begin_change(target, ChangeKind::Write, next_size)?;
+        self.old_contents().save(target, range.clone())?;
+        target.begin_change(&self.log, ChangeKind::Write, next_size)?;
         // Note the changed bytes for the next checkpoint.
         self.state().on_written(target.stat.id, range);
         let result = caller.execute();
-        self.end_change(target);
-        self.proceed_unless_disk_full(result)
+        target.end_change(&self.log);
+        self.disk_space().proceed_unless_disk_full(result)
     }
 
     /// Records and performs a truncation or an extension of `file` to `size` bytes. Afterward, lets
@@ -194,7 +155,8 @@ impl Recorder {
         }
 
         // Grant writes that extend the file from its new end, as after `open` with `O_TRUNC`.
-        self.try_grant_writes(target, Pattern::Extend, size)?;
+        self.grants()
+            .try_grant_writes(target, Pattern::Extend, size)?;
         Ok(outcome)
     }
 
@@ -234,14 +196,14 @@ impl Recorder {
     /// The old values need no separate copy, because preparing the target has recorded them.
     pub(super) fn set_attributes(&self, caller: &mut dyn Caller, file: &File) -> Result<Outcome> {
         let mut target = self.prepare_target(caller, file)?;
-        self.begin_change(&target, ChangeKind::Attributes, target.stat.version.size)?;
+        target.begin_change(&self.log, ChangeKind::Attributes, target.stat.version.size)?;
         // The next checkpoint must read the file's metadata again.
         self.state()
             .inventory_changes
             .on_metadata_changed(target.stat.id);
         let result = caller.execute();
-        self.end_change(&mut target);
-        self.proceed_unless_disk_full(result)
+        target.end_change(&self.log);
+        self.disk_space().proceed_unless_disk_full(result)
     }
 
     /// Saves a whole file, because stores to its mapping are not observed.
@@ -252,23 +214,56 @@ impl Recorder {
         Ok(Outcome::Proceed)
     }
 
+    /// Saves the whole contents of a `file` that is still mapped for writing when a new epoch
+    /// starts, because stores to the mapping are not observed.
+    ///
+    /// `previous` has the contents that were saved in the previous epoch, and the ranges known to
+    /// be unchanged since. With it, only the modified pages need to be copied.
+    pub(crate) fn save_still_mapped(
+        &self,
+        file: &File,
+        previous: Option<(&BeforeImage, &RangeSet)>,
+    ) -> Result<()> {
+        // Proceed as for a request that maps the file, and first record its original state.
+        // No thread is making a call, so `MappingOwner` stands in for one.
+        let _request = Request::begin(&self.log, &self.flusher);
+        let target = self.prepare_target(&mut MappingOwner, file)?;
+
+        if let Some((previous_image, known_equal)) = previous
+            && self.old_contents().has_unsaved_bytes(&target)
+        {
+            self.old_contents()
+                .reuse_backup(&target, previous_image, known_equal)?;
+        }
+
+        // This saves whatever the previous backup has not covered.
+        match self.prepare_mapped_stores(&target) {
+            // Stores cannot be made to wait for space, so give up rolling back this epoch.
+            Err(crate::Error::System { source, .. }) if is_full(&source) => {
+                self.disk_space().forfeit_rollback()
+            }
+            result => result,
+        }
+    }
+
     /// Prepares `target` for stores through a shared mapping. Stores are not observed, so the whole
     /// file is saved, and counts as being changed until the epoch ends.
     ///
     /// This only marks the records as requiring a sync. The caller must wait for that sync with
     /// `wait_before_change` before it lets a new mapping be created.
-    pub(super) fn prepare_mapped_stores(&self, target: &Target<'_>) -> Result<()> {
+    fn prepare_mapped_stores(&self, target: &Target<'_>) -> Result<()> {
         let id = target.stat.id;
         let size = target.stat.version.size;
         // The next checkpoint must assume that any byte has changed.
         self.state().on_written(id, 0..size);
 
         if target.is_rolled_back() {
-            self.save_mapped(target)?;
+            self.old_contents().save_mapped(target)?;
             // Stores can happen at any time, so the job must not count as idle in this epoch.
-            self.state().load.has_mappings = true;
-            self.announce_change(id, Event::Changing(Change::mapping(size)));
-            self.journal.require_sync();
+            self.state().load.on_mapped();
+            self.log
+                .announce_change(id, Event::Changing(Change::mapping(size)));
+            self.journal.require_sync_before_next_change();
         }
         Ok(())
     }

@@ -24,15 +24,15 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::fstatvfs;
 
-use super::contents::Target;
+use super::change_log::ChangeLog;
+use super::target::Target;
 use super::write::WriteFailure;
-use super::{Recorder, State};
 use crate::backup::{BackupDirectory, Backups};
 use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::log::record::{Note, Record};
 use crate::nfs::FileSystem;
-use crate::{Error, Files, GrantTable, Location, Operation, Outcome, Result, Write};
+use crate::{Error, Files, GrantTable, Host, Location, Operation, Outcome, Result, Root, Write};
 
 /// Maximum size of the records of one epoch. A checkpoint is attempted much earlier.
 const LOG_BYTES_MAX: u64 = 1 << 30;
@@ -101,7 +101,7 @@ pub(crate) struct Space {
 
 impl Space {
     /// Notes the devices of `changes`, which are about to be dropped.
-    fn remember_devices(&mut self, changes: &ChangeSet) {
+    pub(super) fn remember_devices(&mut self, changes: &ChangeSet) {
         for (id, node) in changes.claimed() {
             if let Entry::Vacant(entry) = self.forgotten_devices.entry(node.device())
                 && let Some(location) = changes.location(id)
@@ -154,27 +154,14 @@ impl Space {
         self.reclaim_ended_at = Some(Instant::now());
     }
 
+    /// Returns whether changes have waited for a reclaim within [`SHORTAGE_PERIOD`].
+    pub(super) fn was_recently_short(&self) -> bool {
+        self.has_reclaim_ended_within(SHORTAGE_PERIOD)
+    }
+
     fn has_reclaim_ended_within(&self, period: Duration) -> bool {
         self.reclaim_ended_at
             .is_some_and(|it| it.elapsed() < period)
-    }
-}
-
-impl State {
-    /// Empties the change set if it is large and its epoch is forfeited, so that no rollback needs
-    /// it. The epoch remains forfeited.
-    fn limit_forfeited_changes(&mut self) {
-        let is_wasting_memory =
-            self.changes.is_forfeited && self.changes.len() > FORFEITED_NODES_MAX;
-        // Requests in progress hold indexes into the change set.
-        let is_in_use = self.load.active_requests > 0;
-        if !is_wasting_memory || is_in_use {
-            return;
-        }
-        let changes = std::mem::take(&mut self.changes);
-        self.other_writers.end_epoch(&changes);
-        self.space.remember_devices(&changes);
-        self.changes.is_forfeited = true;
     }
 }
 
@@ -268,24 +255,33 @@ pub(super) fn can_spare(file: &File, bytes: u64) -> bool {
     }
 }
 
-impl Recorder {
+/// Arbitrates disk space between the program and the backups: delays and retries calls, requests
+/// reclaims, and forfeits the epoch. Its state is [`Space`].
+pub(super) struct DiskSpace<'a> {
+    pub(super) root: &'a Root,
+    pub(super) host: &'a dyn Host,
+    pub(super) log: &'a ChangeLog,
+    pub(super) backups: &'a Backups,
+}
+
+impl DiskSpace<'_> {
     /// Returns whether `operation` must wait for a checkpoint, which frees disk space by releasing
     /// the backups of old file contents. Requests that checkpoint if space is short.
-    pub(super) fn must_wait_for_space(&self, operation: &Operation) -> bool {
+    pub(super) fn must_wait(&self, operation: &Operation) -> bool {
         let new_bytes = match operation {
             Operation::Write(write) => write.length,
             // A store that fails for lack of space cannot be retried, so count the whole file.
             Operation::Map(file) => file.metadata().map_or(0, |it| it.len()),
             _ => 0,
         };
-        let admission = self.state().space.admit(new_bytes);
+        let admission = self.log.state().space.admit(new_bytes);
         match admission {
             Admission::Proceed => false,
             Admission::WaitForCheckpoint => true,
             Admission::CheckFreeSpace => {
-                let shortage = Shortage::measure(&self.backups, new_bytes);
+                let shortage = Shortage::measure(self.backups, new_bytes);
                 // Nearly full disks get no new grants, so that a failed write can be retried.
-                self.state().space.tight_devices = shortage.tight_devices;
+                self.log.state().space.tight_devices = shortage.tight_devices;
                 if shortage.needs_checkpoint {
                     self.request_reclaim();
                 }
@@ -296,7 +292,7 @@ impl Recorder {
 
     /// Returns whether writes to `device` need requests, because backups could make them fail.
     pub(super) fn must_watch_writes(&self, device: u64, file_system: FileSystem) -> bool {
-        let space = &self.state().space;
+        let space = &self.log.state().space;
         let is_cautious = space.is_cautious && file_system == FileSystem::Caching;
         (is_cautious || space.tight_devices.contains(&device)) && self.backups.exist_on(device)
     }
@@ -309,13 +305,17 @@ impl Recorder {
         }
         // Once a checkpoint has been refused, only forfeiting the epoch can release the backups.
         let is_worth_forfeiting = inodes >= FORFEIT_COUNT_MIN || bytes >= FORFEIT_BYTES_MIN;
-        is_worth_forfeiting || !self.state().space.was_checkpoint_refused
+        is_worth_forfeiting || !self.log.state().space.was_checkpoint_refused
     }
 
     /// Returns whether a call that has failed for lack of space should be repeated, because a
     /// reclaim could help, or the file system may still be freeing the space of the latest one.
     pub(super) fn can_free_space(&self) -> bool {
-        self.is_reclaim_useful() || self.state().space.has_reclaim_ended_within(RELEASE_DELAY)
+        if self.is_reclaim_useful() {
+            return true;
+        }
+        let state = self.log.state();
+        state.space.has_reclaim_ended_within(RELEASE_DELAY)
     }
 
     /// Returns the outcome of a call that the thread has made, or an error if it must be repeated.
@@ -380,12 +380,12 @@ impl Recorder {
     fn fail_after_rejected_writes(&self, rejection: &io::Error) -> Result<()> {
         // This note survives the rollback. It makes the next execution flush each write while
         // backups exist, so that a rejected write can be retried.
-        self.journal.append(&Record::Note(Note::WritesLost));
-        self.journal.sync()?;
+        self.log.journal().append(&Record::Note(Note::WritesLost));
+        self.log.journal().sync()?;
 
         // The table of grants lists the rejected writes as done, so delete it. Without the table,
         // the rollback expects that writes may be missing, as after the loss of the host.
-        GrantTable::remove(&self.root);
+        GrantTable::remove(self.root);
         self.host.warn(format!(
             "a file server has rejected the program's writes: {rejection}; rolling back to \
              repeat them more slowly, because the old contents of files may have used up the space"
@@ -394,14 +394,14 @@ impl Recorder {
             "cannot write the program's files to their server: {rejection}"
         ));
         // All further changes and checkpoints fail, which forces the rollback.
-        self.journal.fail(&error);
+        self.log.journal().fail(&error);
         Err(error)
     }
 
     /// Prepares the repetition of a call that has failed for lack of space.
     pub(super) fn prepare_retry_after_full_disk(&self) {
         if self.is_reclaim_useful() {
-            self.state().space.has_failed_call = true;
+            self.log.state().space.has_failed_call = true;
             self.request_reclaim();
         } else {
             std::thread::sleep(RETRY_PAUSE);
@@ -410,7 +410,7 @@ impl Recorder {
 
     /// Makes all changes wait for a checkpoint that frees the backups.
     fn request_reclaim(&self) {
-        let space = &mut self.state().space;
+        let space = &mut self.log.state().space;
         space.pending_reclaim = Some(PendingReclaim {
             backup_directories: self.backups.all().len(),
         });
@@ -418,14 +418,11 @@ impl Recorder {
         self.host.request_space();
     }
 
-    /// Lets changes to files continue after they have waited for the checkpoint that
-    /// [`request_space`](crate::Host::request_space) asked for, in order to free the backups.
-    ///
-    /// If no checkpoint was possible, but a call of the program has failed for lack of space, the
-    /// backups are deleted anyway. The job then cannot roll back until its next checkpoint.
-    pub fn end_reclaim(&self, reclaim: Reclaim) -> Result<()> {
+    /// Lets the changes that wait for a reclaim continue. Forfeits the epoch first if a call has
+    /// failed for lack of space, and the reclaim has freed none.
+    pub(super) fn end_reclaim(&self, reclaim: Reclaim) -> Result<()> {
         let has_checkpoint = reclaim == Reclaim::Checkpointed;
-        let mut state = self.state();
+        let mut state = self.log.state();
         let has_freed_directories = state.space.has_freed_directories(self.backups.all().len());
         let has_failed_call = std::mem::take(&mut state.space.has_failed_call);
         // `is_reclaim_useful` below depends on this.
@@ -437,29 +434,21 @@ impl Recorder {
         if has_failed_call && !has_freed_space && self.is_reclaim_useful() {
             self.forfeit_rollback()?;
         }
-        self.state().space.end_pending_reclaim();
+        self.log.state().space.end_pending_reclaim();
         Ok(())
-    }
-
-    /// Returns whether backups have recently competed with the program for disk space, and a
-    /// rollback is possible.
-    #[must_use]
-    pub fn was_short_of_space(&self) -> bool {
-        let state = self.state();
-        !state.changes.is_forfeited && state.space.has_reclaim_ended_within(SHORTAGE_PERIOD)
     }
 
     /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
     /// If the epoch's log exceeds its limit, *forfeits* the epoch: gives up the ability to roll
     /// back until the next checkpoint. If the change set of a forfeited epoch is large, empties it.
-    pub(crate) fn limit_epoch_size(&self) -> Result<()> {
-        // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
-        let _housekeeping = crate::lock(&self.housekeeping);
-        let mut state = self.state();
+    ///
+    /// The caller must hold the housekeeping lock.
+    pub(super) fn limit_epoch_size(&self) -> Result<()> {
+        let mut state = self.log.state();
         state.limit_forfeited_changes();
 
         let log_limit = state.space.journal_bytes_at_start + LOG_BYTES_MAX;
-        let is_log_too_large = self.journal.len() > log_limit;
+        let is_log_too_large = self.log.journal().len() > log_limit;
         drop(state);
         if is_log_too_large {
             self.forfeit_rollback()?;
@@ -477,29 +466,23 @@ impl Recorder {
     /// Gives up the ability to roll back until the next checkpoint, so that the program can
     /// continue despite a lack of space. Deletes all backups, and warns the user.
     pub(super) fn forfeit_rollback(&self) -> Result<()> {
-        let mut state = self.state();
+        let mut state = self.log.state();
         if state.changes.is_forfeited {
             return Ok(());
         }
 
         // This record makes a rollback fail. It must be durable before the backups disappear.
-        self.record(&mut state, Record::Forfeited);
-        self.journal.require_sync();
+        self.log.record(&mut state, Record::Forfeited);
+        self.log.journal().require_sync_before_next_change();
         drop(state);
-        self.journal.sync_if_required()?;
+        self.log.journal().sync_if_required()?;
         let text = "there is no space to record how to undo the program's changes, so the job \
                     cannot recover from a failure until its next checkpoint; provide more disk \
                     space, or remove what prevents checkpoints";
         self.host.warn(text.to_owned());
 
         // No position in the log is later than `u64::MAX`, so this covers all epochs.
-        Files::delete_backups(self.take_backups(u64::MAX));
+        Files::delete_backups(self.backups.take_expired(u64::MAX));
         Ok(())
-    }
-
-    /// Returns the backups that only records before `position` refer to. Pass them to
-    /// [`Files::delete_backups`] before those records are removed.
-    pub fn take_backups(&self, position: u64) -> Vec<std::path::PathBuf> {
-        self.backups.take_expired(position)
     }
 }

@@ -5,18 +5,13 @@
 //! The *change set* lists the objects that the epoch has touched. The *marker file* has the undo
 //! log's position, so that a resume from an outdated copy of the log is detected. An object is
 //! *claimed* once the log has its original state, which precedes its first change in the epoch.
-//!
-//! ```text
-//!   no lease ── a request ──▶ ordinary lease ── frequent requests ──▶ lazy lease
-//!      ▲                      each change waits for a sync            changes share periodic syncs
-//!      └──────────── a checkpoint, or no change for some time ────────────┘
-//! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::{Recorder, State};
+use super::Recorder;
+use super::lease::{FLUSH_PERIOD, flush_period};
 use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::nfs::FileSystem;
@@ -25,129 +20,10 @@ use crate::{Location, Result, Unsynced, lock};
 
 /// Time between two extensions of the grants.
 const GRANT_PERIOD: Duration = Duration::from_millis(25);
-/// Minimum time between two syncs under a lazy lease.
-const FLUSH_PERIOD: Duration = Duration::from_millis(100);
-/// Time without changes after which the lease ends.
-const IDLE_AFTER: Duration = Duration::from_millis(300);
-/// Changes become lazy once the job would spend more than one part in this many waiting for syncs.
-const SYNC_SHARE: u32 = 20;
-/// The least time that a request counts as.
-const REQUEST_TIME: Duration = Duration::from_micros(150);
-/// Number of requests by which the job may exceed that share.
-const BURST: f64 = 16.0;
 /// Maximum time for which a sync can delay the next heartbeat.
 const SYNC_DELAY_MAX: Time = 30 * SECOND;
 
-/// How busy the job is.
-#[derive(Debug)]
-pub(super) struct Load {
-    /// Number of requests in progress.
-    pub(super) active_requests: usize,
-    /// The level of a leaky bucket that each request fills by one.
-    bucket_level: f64,
-    /// The end of the latest request or granted write.
-    changed_at: Instant,
-    flushed_at: Instant,
-    /// Whether the job can change a file through a mapping.
-    pub(super) has_mappings: bool,
-}
-
-impl Default for Load {
-    /// Returns the activity statistics of a job that has made no file operation yet.
-    fn default() -> Self {
-        let now = Instant::now();
-        Self {
-            active_requests: 0,
-            bucket_level: 0.0,
-            changed_at: now,
-            flushed_at: now,
-            has_mappings: false,
-        }
-    }
-}
-
-impl Load {
-    /// Counts a request that waits about `sync_time`. Returns whether requests have become so
-    /// frequent that changes should be lazy. This is a leaky bucket: each request adds one, and one
-    /// leaks in `SYNC_SHARE` times the duration of a request.
-    fn add_request(&mut self, sync_time: Duration) -> bool {
-        let leak_period = SYNC_SHARE * sync_time.max(REQUEST_TIME);
-        let leaked = self.changed_at.elapsed().div_duration_f64(leak_period);
-        self.bucket_level = (self.bucket_level - leaked).clamp(0.0, BURST) + 1.0;
-        self.bucket_level > BURST
-    }
-
-    /// Returns whether no change has ended for [`IDLE_AFTER`].
-    fn is_quiet(&self) -> bool {
-        self.changed_at.elapsed() >= IDLE_AFTER
-    }
-
-    /// Returns whether the job is quiet, and has no request in progress either.
-    fn is_idle(&self) -> bool {
-        self.active_requests == 0 && self.is_quiet()
-    }
-}
-
-impl State {
-    /// Resets everything that describes only one epoch, and returns the ended epoch's change set.
-    /// `journal_bytes` is the length of the journal at which the next epoch starts.
-    fn reset_for_next_epoch(&mut self, journal_bytes: u64) -> ChangeSet {
-        let changes = std::mem::take(&mut self.changes);
-        self.other_writers.end_epoch(&changes);
-        self.space.end_epoch(journal_bytes);
-        self.saved.clear();
-        self.growing_files = Default::default();
-        self.load.has_mappings = false;
-        changes
-    }
-}
-
-/// A request in progress. It keeps the lease from ending.
-pub(super) struct Request<'a> {
-    recorder: &'a Recorder,
-}
-
-impl Drop for Request<'_> {
-    fn drop(&mut self) {
-        let load = &mut self.recorder.state().load;
-        load.active_requests -= 1;
-        load.changed_at = Instant::now();
-    }
-}
-
 impl Recorder {
-    /// Registers a file operation as in progress until the result is dropped, and ensures that the
-    /// log has a lease.
-    ///
-    /// Once operations are frequent, switches to a lazy lease, under which changes share periodic
-    /// syncs instead of waiting for one each.
-    pub(super) fn begin_request(&self) -> Request<'_> {
-        let load = &mut self.state().load;
-        // A lazy lease needs nothing here, because the flusher thread renews it and ends it.
-        if !self.journal.is_lazy() {
-            let are_requests_frequent = load.add_request(self.journal.sync_time());
-            if are_requests_frequent {
-                let lazy_since = now();
-                self.start_lease(Some(lazy_since));
-            } else if self.journal.lease().is_none() {
-                self.start_lease(None);
-            }
-        }
-        load.active_requests += 1;
-        Request { recorder: self }
-    }
-
-    /// Records a lease, which must be durable before the next change. The lease is lazy from the
-    /// time `lazy_since` on, or ordinary if that is `None`.
-    fn start_lease(&self, lazy_since: Option<Time>) {
-        self.journal.renew_lease(lazy_since);
-        self.journal.require_sync();
-        // The flusher thread maintains the lease, and is parked while there is none.
-        if let Some(flusher) = self.flusher.get() {
-            flusher.unpark();
-        }
-    }
-
     /// Starts the thread that flushes the records and renews the lease.
     pub fn start_flusher(self: &Arc<Self>) -> Result<()> {
         let recorder = Arc::clone(self);
@@ -155,7 +31,7 @@ impl Recorder {
             .name("plurix-undo".to_owned())
             .spawn(move || recorder.run_flusher())
             .context("start a thread")?;
-        self.flusher.get_or_init(|| thread.thread().clone());
+        self.flusher.on_started(thread.thread());
         Ok(())
     }
 
@@ -168,11 +44,11 @@ impl Recorder {
                 return;
             }
             match self.journal.lease() {
-                // The job is idle. `begin_request` unparks this thread when it takes a lease.
+                // The job is idle. `Request::begin` unparks this thread when it takes a lease.
                 None => std::thread::park(),
                 // Under a lazy lease, the fast path's grants expire unless they are extended often.
                 Some(lease) if lease.lazy_since.is_some() => std::thread::sleep(GRANT_PERIOD),
-                // `begin_request` ends this wait early if the lease becomes lazy.
+                // `Request::begin` ends this wait early if the lease becomes lazy.
                 Some(_) => std::thread::park_timeout(FLUSH_PERIOD),
             }
         }
@@ -197,9 +73,8 @@ impl Recorder {
     }
 
     fn is_flush_due(&self) -> bool {
-        // On a slow disk, sync less often, so that syncs take a bounded share of the time.
-        let period = FLUSH_PERIOD.max(self.journal.sync_time() * SYNC_SHARE / 2);
-        self.state().load.flushed_at.elapsed() >= period
+        let period = flush_period(&self.journal);
+        self.state().load.time_since_flush() >= period
     }
 
     /// Renews the lease if it is running out, and extends the grants, unless the lease has ended.
@@ -232,18 +107,18 @@ impl Recorder {
             self.journal.suspend_grants();
         }
         // Record the fast-path writes, which are possible only under a lazy lease.
-        let has_fast_writes = self.journal.is_lazy() && self.collect_grants()?;
+        let has_fast_writes = self.journal.is_lazy() && self.grants().collect_all()?;
 
         let mut state = self.state();
         let load = &mut state.load;
-        load.flushed_at = Instant::now();
+        load.on_flushed();
         if has_fast_writes {
-            load.changed_at = load.flushed_at;
+            load.on_fast_writes_found();
         }
 
         // Check again, because the grants or a request may have shown a change meanwhile.
         if was_quiet && load.is_idle() {
-            self.end_or_downgrade_lease(load);
+            load.end_or_downgrade_lease(&self.journal);
         } else if self.journal.is_lazy() {
             // From now on, only changes after the start of this flush can lack durable records.
             self.journal.renew_lease(Some(started_at));
@@ -251,15 +126,35 @@ impl Recorder {
         Ok(())
     }
 
-    /// Ends the lease of an idle job, so that a rollback attributes later changes to other
-    /// processes. A job with writable mappings keeps an ordinary lease instead.
-    fn end_or_downgrade_lease(&self, load: &Load) {
-        if !load.has_mappings {
-            self.journal.end_lease();
-        } else if self.journal.is_lazy() {
-            // Stores to a mapping can happen at any time, so keep a lease, but not a lazy one.
-            self.journal.renew_lease(None);
-        }
+    /// Bounds the log and the memory of an epoch that lasts long because no checkpoint is possible.
+    pub(crate) fn limit_epoch_size(&self) -> Result<()> {
+        // Keep the flush of fast-path writes and the end of the epoch from running meanwhile.
+        let _housekeeping = lock(&self.housekeeping);
+        self.disk_space().limit_epoch_size()
+    }
+
+    /// Records the writes and the version of a new file that the job has probably finished.
+    ///
+    /// A periodic flush would do the same later, but takes a processor from the job for it. A
+    /// thread that polls for requests calls this after its reply, when it would otherwise be idle.
+    ///
+    /// # Errors
+    /// After any error, the program must not continue.
+    pub fn collect_finished_file(&self) -> Result<()> {
+        let Ok(_housekeeping) = self.housekeeping.try_lock() else {
+            return Ok(());
+        };
+        self.grants().collect_finished_file()
+    }
+
+    /// Ends all grants, which let the program write without a request, and records the writes made
+    /// under them. The job must be paused or have ended.
+    ///
+    /// # Errors
+    /// [`Error::Busy`](crate::Error::Busy) if a thread is writing.
+    pub fn revoke_grants(&self) -> Result<()> {
+        let _housekeeping = lock(&self.housekeeping);
+        self.grants().revoke_all()
     }
 
     /// Ends the current epoch for a checkpoint, and starts the next. No request may be in progress.
@@ -314,7 +209,9 @@ impl Recorder {
 
     /// Fails if another process has truncated the job's redirected output.
     fn check_outputs(&self) -> Result<()> {
-        for output in self.root.outputs.iter().flatten() {
+        let ids = self.root.outputs.iter().flatten().map(|it| it.id);
+        // If both streams lead to one file, only the first `Output` learns of the job's changes.
+        for output in ids.filter_map(|id| self.root.output(id)) {
             output.check_not_truncated(&self.root, &*self.host, &self.journal)?;
         }
         Ok(())
@@ -332,7 +229,8 @@ impl Recorder {
         file_systems: &BTreeMap<u64, FileSystem>,
     ) -> Unsynced {
         let mut unsynced = Unsynced::of(Arc::clone(self));
-        let needs_sync = |device: u64| self.needs_sync(file_systems.get(&device).copied());
+        let needs_sync =
+            |device: u64| super::needs_sync(&*self.host, file_systems.get(&device).copied());
 
         // Changes are dropped only in a forfeited epoch, which can no longer be rolled back.
         let may_be_incomplete = changes.is_forfeited;
@@ -401,11 +299,5 @@ impl Recorder {
                 unsynced.add_file_system(directory.device, &self.root.resolve(&directory.location));
             }
         }
-    }
-
-    /// Returns whether changes on `file_system` must be synced. That is unnecessary only on a local
-    /// disk of a job that is not resumable, since such a job does not outlive a power failure.
-    pub(super) fn needs_sync(&self, file_system: Option<FileSystem>) -> bool {
-        self.host.is_resumable() || file_system != Some(FileSystem::Local)
     }
 }

@@ -8,49 +8,31 @@
 //! The *change set* has a *node* for each file that a rollback would restore or delete. While a
 //! file is *reserved*, no other request changes it. A file's *version* is its size and its times.
 
-use std::cmp::Reverse;
-use std::ops::Range;
+use std::fs::File;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::time::Duration;
 
+use libc::O_APPEND;
+use rustc_hash::FxHashMap;
 use rustix::fs::OFlags;
 
-use super::Recorder;
-use super::contents::Target;
+use super::change_log::ChangeLog;
+use super::coverage::{Candidate, Coverage, grant_flags};
+use super::disk_space::DiskSpace;
+use super::reservations::Reservations;
+use super::shared_logs::SharedLogs;
+use super::target::Target;
 use super::write::Pattern;
 use crate::access::open_as_owner;
-use crate::log::change_set::Node;
-use crate::log::grant_table::{RANGES_MAX, Slot, SlotGuard};
+use crate::backup::Backups;
+use crate::log::grant_table::{Slot, SlotGuard};
 use crate::log::record::Event;
 use crate::nfs::FileSystem;
-use crate::{Error, FileId, GrantTable, RangeSet, Result, Stat, lock, procfs, slot};
+use crate::{Error, FileId, Result, Root, Stat, procfs, slot};
 
 /// Maximum time to wait for a thread's write. The thread may itself be waiting for the caller.
 const LOCK_TIMEOUT: Duration = Duration::from_micros(500);
-
-/// The bytes of a file that a grant covers, and why they need no request.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Coverage {
-    /// All bytes, because the file is not rolled back.
-    Untracked,
-    /// All bytes and the attributes, because a rollback deletes the file.
-    New,
-    /// All bytes, because the epoch is forfeited.
-    Forfeited,
-    /// These ranges of an old file, which are saved or follow its old end.
-    Saved(Vec<Range<u64>>),
-}
-
-impl Coverage {
-    /// Returns the byte ranges that the fast path may write.
-    fn ranges(&self) -> &[Range<u64>] {
-        static WHOLE_FILE: Range<u64> = 0..u64::MAX;
-        match self {
-            Self::Saved(ranges) => ranges,
-            Self::Untracked | Self::New | Self::Forfeited => std::slice::from_ref(&WHOLE_FILE),
-        }
-    }
-}
 
 /// The latest two files that have got a grant at their creation.
 #[derive(Debug, Default)]
@@ -60,7 +42,7 @@ pub(super) struct NewFiles {
 }
 
 impl NewFiles {
-    pub(super) fn push(&mut self, id: FileId) {
+    fn push(&mut self, id: FileId) {
         self.previous = self.latest.replace(id);
     }
 
@@ -70,102 +52,33 @@ impl NewFiles {
     }
 }
 
-/// The facts that decide about the grant for a file.
-#[derive(Debug, Clone, Copy)]
-struct Candidate<'a> {
-    /// `None` if the file is not rolled back.
-    node: Option<&'a Node>,
-    /// The pattern and the start of the latest write.
-    pattern: Pattern,
-    offset: u64,
-    /// Whether repeated appends must be dropped.
-    drops_repeated_appends: bool,
-    is_forfeited: bool,
+/// Descriptors that will report whether a file server has accepted the granted writes.
+#[derive(Debug, Default)]
+pub(super) struct ErrorDescriptors {
+    by_file: FxHashMap<FileId, Arc<File>>,
 }
 
-impl Candidate<'_> {
-    /// Decides which bytes of the file the program's threads may write on the fast path, without a
-    /// request to the recorder. Returns `None` if the recorder must see each write.
-    fn coverage(self) -> Option<Coverage> {
-        // A file without a node is never rolled back.
-        let Some(node) = self.node else {
-            return Some(Coverage::Untracked);
-        };
-
-        // Other processes write this file too, so each write must wait for a durable record.
-        if node.sharing.is_contended {
-            return None;
-        }
-
-        // After a rollback, only the recorder can drop the appends that the file already has.
-        if self.drops_repeated_appends {
-            return None;
-        }
-
-        // A file that the job writes under a lock probably has other writers. Timestamps tell them
-        // apart, but the fast path notes none when it extends a file.
-        if node.sharing.is_locked && self.pattern == Pattern::Extend {
-            return None;
-        }
-
-        Some(match &node.claim {
-            // Only a file that predates the epoch has a claim, that is, old contents to protect.
-            None => Coverage::New,
-            // A forfeited epoch is never rolled back, so nothing needs protection.
-            Some(_) if self.is_forfeited => Coverage::Forfeited,
-            // `writable` has the bytes that are already saved, or lie beyond the old end.
-            Some(claim) => Coverage::Saved(best_ranges(&claim.contents.writable, self.offset)),
-        })
-    }
+/// Issues and revokes grants, and records the writes that the fast path has made under them.
+pub(super) struct Grants<'a> {
+    pub(super) root: &'a Root,
+    pub(super) log: &'a ChangeLog,
+    pub(super) backups: &'a Backups,
+    pub(super) reservations: &'a Reservations,
+    pub(super) shared_logs: &'a SharedLogs,
+    pub(super) disk_space: DiskSpace<'a>,
 }
 
-/// Returns the `writable` ranges that fit into a slot: the one with `offset`, and the largest.
-fn best_ranges(writable: &RangeSet, offset: u64) -> Vec<Range<u64>> {
-    let mut ranges = Vec::from_iter(writable.iter());
-    ranges.sort_unstable_by_key(|it| Reverse((it.contains(&offset), it.end - it.start)));
-    ranges.truncate(RANGES_MAX);
-    ranges
-}
-
-/// Returns the [`slot::FLAGS`] of a grant, which tell the fast path what kinds of writes it may
-/// make without a request. `pattern` is that of the write that has led to the grant.
-fn grant_flags(coverage: &Coverage, pattern: Pattern, file_system: FileSystem) -> u64 {
-    // An overwrite leaves the size unchanged, so only the modification time reveals other writers.
-    // The fast path tracks that time for local files that can be rolled back.
-    let is_timed = file_system == FileSystem::Local && *coverage != Coverage::Untracked;
-    let pattern_flags = match pattern {
-        // Writes go to the end of the file wherever that is, as with `O_APPEND`.
-        Pattern::Append => slot::APPENDS,
-        // Every grant permits writes whose offset is the end of the file.
-        Pattern::Extend => 0,
-        // Writes start at other offsets, so they may overwrite.
-        Pattern::Seek if is_timed => slot::MAY_SEEK | slot::IS_TIMED,
-        Pattern::Seek => slot::MAY_SEEK,
-    };
-    let coverage_flags = match coverage {
-        Coverage::Untracked => slot::IS_UNTRACKED,
-        Coverage::New => slot::IS_NEW,
-        Coverage::Forfeited | Coverage::Saved(_) => 0,
-    };
-    pattern_flags | coverage_flags
-}
-
-impl Recorder {
-    /// Returns the table of grants. A thread that follows its rules may write without a request.
-    pub fn grant_table(&self) -> &std::sync::Arc<GrantTable> {
-        &self.journal.table
-    }
-
+impl<'a> Grants<'a> {
     /// Returns whether files on `device` can get grants at present.
-    pub(super) fn can_grant(&self, device: u64, file_system: FileSystem) -> bool {
-        self.journal.is_lazy()
+    fn can_grant(&self, device: u64, file_system: FileSystem) -> bool {
+        self.log.journal().is_lazy()
             && file_system != FileSystem::Virtual
-            && !self.must_watch_writes(device, file_system)
+            && !self.disk_space.must_watch_writes(device, file_system)
     }
 
     /// Returns whether a file server could reject granted writes to `device` later, for lack of the
     /// space that backups occupy.
-    pub(super) fn may_reject_writes_later(&self, device: u64, file_system: FileSystem) -> bool {
+    fn may_reject_writes_later(&self, device: u64, file_system: FileSystem) -> bool {
         file_system == FileSystem::Caching && self.backups.exist_on(device)
     }
 
@@ -184,7 +97,7 @@ impl Recorder {
         if !self.can_grant(id.device, target.file_system) {
             return Ok(());
         }
-        let state = self.state();
+        let state = self.log.state();
         let candidate = Candidate {
             node: target.node.map(|node| &state.changes[node]),
             pattern,
@@ -204,10 +117,44 @@ impl Recorder {
             let Ok(file) = open_as_owner(&procfs::path_of(target.file), OFlags::RDONLY) else {
                 return Ok(());
             };
-            self.state().error_descriptors.insert(id, file.into());
+            self.log
+                .state()
+                .error_descriptors
+                .by_file
+                .insert(id, file.into());
         }
         let flags = grant_flags(&coverage, pattern, target.file_system);
-        self.issue_grant(target.revoked_slot.take(), &target.stat, flags, &coverage)
+        self.issue(target.revoked_slot.take(), &target.stat, flags, &coverage)
+    }
+
+    /// Tries to let the program write a file that it has just `created` with `open_flags` on the
+    /// fast path, so that even the first write needs no request to the recorder. `revoked_slot` is
+    /// the slot that the file's inode already has in the table of such grants, if any.
+    pub(super) fn try_grant_new_file(
+        &self,
+        revoked_slot: Option<SlotGuard<'_>>,
+        created: &Stat,
+        open_flags: i32,
+        file_system: FileSystem,
+    ) -> Result<()> {
+        let device = created.id.device;
+        if !created.is_empty() || !self.can_grant(device, file_system) {
+            return Ok(());
+        }
+
+        // A file server may reject writes only when they are flushed, for lack of space. A grant
+        // then needs a descriptor that reports this, which the first write request will open.
+        if self.may_reject_writes_later(device, file_system) {
+            return Ok(());
+        }
+
+        let mut flags = slot::IS_NEW;
+        if open_flags & O_APPEND != 0 {
+            flags |= slot::APPENDS;
+        }
+        // This lets `collect_finished_file` record the writes to the previously created file.
+        self.log.state().new_files.push(created.id);
+        self.issue(revoked_slot, created, flags, &Coverage::New)
     }
 
     /// Writes a grant for the file with `stat` into the shared table, so that the fast path may
@@ -216,7 +163,7 @@ impl Recorder {
     ///
     /// `revoked_slot` is the locked slot of the file's revoked grant, which is reused. If there
     /// is none and no other slot is available, nothing is granted, and writes keep making requests.
-    pub(super) fn issue_grant(
+    fn issue(
         &self,
         revoked_slot: Option<SlotGuard<'_>>,
         stat: &Stat,
@@ -241,8 +188,8 @@ impl Recorder {
     ///
     /// # Errors
     /// [`Error::Busy`] if a thread is writing.
-    pub(super) fn revoke_grant(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
-        let Some(grant) = self.journal.table.slots_of(id).next() else {
+    pub(super) fn revoke(&self, id: FileId) -> Result<Option<SlotGuard<'a>>> {
+        let Some(grant) = self.log.journal().table.slots_of(id).next() else {
             return Ok(None);
         };
 
@@ -263,7 +210,7 @@ impl Recorder {
     /// file's grant if necessary. Returns `None` instead of waiting if that grant or its file is in
     /// use.
     fn allocate_slot(&self, id: FileId) -> Result<Option<SlotGuard<'_>>> {
-        let table = &self.journal.table;
+        let table = &self.log.journal().table;
         let index = table.cheapest_slot_for(id);
         let Some(guard) = table.slot(index).lock(Duration::ZERO) else {
             return Ok(None);
@@ -289,10 +236,10 @@ impl Recorder {
         let grant = guard.slot;
         let id = grant.file();
         for event in grant.events() {
-            self.record_event(id, event);
+            self.log.record_event(id, event);
         }
 
-        let mut state = self.state();
+        let mut state = self.log.state();
         for range in grant.written_ranges() {
             if grant.has_flag(slot::APPENDS) {
                 state.on_appended(id, range);
@@ -300,14 +247,14 @@ impl Recorder {
                 state.on_written(id, range);
             }
         }
-        let error_descriptor = state.error_descriptors.remove(&id);
+        let error_descriptor = state.error_descriptors.by_file.remove(&id);
         drop(state);
 
         // This descriptor reports writes that a file server has rejected.
         if let Some(file) = error_descriptor {
             // The descriptor is closed here, so further writes could not be checked.
             grant.disable();
-            self.check_writes_accepted(&file)?;
+            self.disk_space.check_writes_accepted(&file)?;
         }
         grant.mark_unused();
         grant.clear_written();
@@ -337,10 +284,10 @@ impl Recorder {
             return Ok(());
         };
         // This records the version, as the job's or as that of another process.
-        self.check_for_other_writers(&stat);
+        self.log.check_for_other_writers(&stat);
 
         // If other processes write the file too, the recorder must see each write.
-        if self.state().other_writers.is_contended(id) {
+        if self.log.state().other_writers.is_contended(id) {
             grant.invalidate();
         }
         grant.set(slot::MODIFIED, stat.version.modified as u64);
@@ -349,16 +296,16 @@ impl Recorder {
 
     /// Returns the metadata of file `id`, if the file is still at its path in the change set.
     fn stat_at_recorded_path(&self, id: FileId) -> Option<Stat> {
-        let location = self.state().changes.location_of_file(id)?;
+        let location = self.log.state().changes.location_of_file(id)?;
         let stat = self.root.stat(&location).ok().flatten()?;
         (stat.id == id).then_some(stat)
     }
 
     /// Records what the fast path has written under each grant, as part of a periodic flush.
     /// Returns whether any grant is in use, in which case the job is not idle.
-    pub(super) fn collect_grants(&self) -> Result<bool> {
+    pub(super) fn collect_all(&self) -> Result<bool> {
         let mut is_any_used = false;
-        for grant in self.journal.table.occupied() {
+        for grant in self.log.journal().table.occupied() {
             // A locked grant may have a write in progress that has not marked it as used yet.
             if grant.is_locked() || grant.is_used() {
                 is_any_used = true;
@@ -385,6 +332,14 @@ impl Recorder {
             return Ok(());
         }
 
+        // Make the next write to a truncated output file a request, which deals with that.
+        if let Some(output) = self.root.output(id)
+            && !grant.has_flag(slot::MAY_SEEK)
+            && !output.verify_and_advance()
+        {
+            grant.disable();
+        }
+
         // Each write sets this word to `USED`, and each flush lowers that to `SEEN`. A word that is
         // still `SEEN` has therefore had no write since the previous flush.
         let usage = grant.word(slot::USE);
@@ -402,18 +357,10 @@ impl Recorder {
         }
     }
 
-    /// Records the writes and the version of a new file that the job has probably finished.
-    ///
-    /// A periodic flush would do the same later, but takes a processor from the job for it. A
-    /// thread that polls for requests calls this after its reply, when it would otherwise be idle.
-    ///
-    /// # Errors
-    /// After any error, the program must not continue.
-    pub fn collect_finished_file(&self) -> Result<()> {
-        let Ok(_housekeeping) = self.housekeeping.try_lock() else {
-            return Ok(());
-        };
-        let Some(id) = self.state().new_files.take_finished() else {
+    /// Records the writes and the version of a new file that the job has probably finished. The
+    /// caller must hold the housekeeping lock.
+    pub(super) fn collect_finished_file(&self) -> Result<()> {
+        let Some(id) = self.log.state().new_files.take_finished() else {
             return Ok(());
         };
 
@@ -432,7 +379,7 @@ impl Recorder {
 
     /// Locks the grant of file `id`. Returns `None` if the file has none, or it is locked already.
     fn try_lock_grant(&self, id: FileId) -> Option<SlotGuard<'_>> {
-        let grant = self.journal.table.slots_of(id).next()?;
+        let grant = self.log.journal().table.slots_of(id).next()?;
         let guard = grant.lock(Duration::ZERO)?;
         // The slot may have been given to another file before it was locked.
         (grant.file() == id).then_some(guard)
@@ -445,127 +392,35 @@ impl Recorder {
         if grant.has_flag(slot::IS_UNTRACKED) {
             return Ok(());
         }
-        self.record_event(id, Event::Changing(grant.change()));
+        self.log.record_event(id, Event::Changing(grant.change()));
 
         // Bytes that extend a file are rarely written again, so their writeback can start early.
         let only_extends_file = !grant.has_flag(slot::MAY_SEEK);
         if only_extends_file {
             let size = grant.get(slot::SIZE);
-            self.state().growing_files.on_extended(id, size);
+            self.log.state().growing_files.on_extended(id, size);
         }
 
         // The grant has this descriptor only if a file server may still reject the writes.
-        let error_descriptor = self.state().error_descriptors.get(&id).cloned();
+        let error_descriptor = self.log.state().error_descriptors.by_file.get(&id).cloned();
         if let Some(file) = error_descriptor {
-            self.check_writes_accepted(&file)?;
+            self.disk_space.check_writes_accepted(&file)?;
         }
         Ok(())
     }
 
-    /// Ends all grants, which let the program write without a request, and records the writes made
-    /// under them. The job must be paused or have ended.
-    ///
-    /// # Errors
-    /// [`Error::Busy`] if a thread is writing.
-    pub fn revoke_grants(&self) -> Result<()> {
-        let _housekeeping = lock(&self.housekeeping);
-        for grant in self.journal.table.occupied() {
+    /// Ends all grants, and records the writes made under them. Fails with [`Error::Busy`] if a
+    /// thread is writing. The caller must hold the housekeeping lock.
+    pub(super) fn revoke_all(&self) -> Result<()> {
+        for grant in self.log.journal().table.occupied() {
             let guard = grant.lock(LOCK_TIMEOUT).ok_or(Error::Busy)?;
             if grant.is_used() {
                 self.record_writes_and_version(&guard)?;
             }
             grant.free();
         }
-        self.journal.table.clear_occupied();
-        self.state().error_descriptors.clear();
+        self.log.journal().table.clear_occupied();
+        self.log.state().error_descriptors.by_file.clear();
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::log::change_set::ChangeSet;
-    use crate::log::record::{Record, Sharing};
-    use crate::stat::Attributes;
-
-    /// Returns a change set with a file of 100 bytes, and the identity of that file.
-    fn changes_with_file(is_old: bool, sharing: Sharing) -> (ChangeSet, FileId) {
-        let file = tempfile::tempfile().unwrap();
-        let stat = Stat::of(&file).unwrap();
-        let mut changes = ChangeSet::default();
-        changes.apply(Record::Found(stat.id, stat.kind(), None));
-        if is_old {
-            let claimed =
-                Event::Claimed(stat.version.with_size(100), Attributes::read(&file, &stat));
-            changes.apply(Record::Object(stat.id, claimed));
-        }
-        changes.apply(Record::Object(stat.id, Event::Sharing(sharing)));
-        (changes, stat.id)
-    }
-
-    #[test]
-    fn a_grant_covers_only_bytes_that_need_no_request() {
-        let private = Sharing::default();
-        let locked = Sharing {
-            is_locked: true,
-            ..private
-        };
-        let contended = Sharing {
-            is_contended: true,
-            ..private
-        };
-        let beyond_end = || Some(Coverage::Saved(Vec::from_iter(Some(100..u64::MAX))));
-        #[rustfmt::skip]
-        let cases = [
-            // is_old, sharing, pattern, drops_repeated_appends, is_forfeited, expected
-            (false, private, Pattern::Extend, false, false, Some(Coverage::New)),
-            (true, private, Pattern::Extend, false, false, beyond_end()),
-            (true, private, Pattern::Seek, false, true, Some(Coverage::Forfeited)),
-            (true, private, Pattern::Append, true, false, None),
-            (false, contended, Pattern::Append, false, false, None),
-            (true, locked, Pattern::Extend, false, false, None),
-            (true, locked, Pattern::Seek, false, false, beyond_end()),
-        ];
-        for (is_old, sharing, pattern, drops_repeated_appends, is_forfeited, expected) in cases {
-            let (changes, id) = changes_with_file(is_old, sharing);
-            let candidate = Candidate {
-                node: changes.get(id),
-                pattern,
-                offset: 0,
-                drops_repeated_appends,
-                is_forfeited,
-            };
-            assert_eq!(candidate.coverage(), expected, "{candidate:?}");
-            let untracked = Candidate {
-                node: None,
-                ..candidate
-            };
-            assert_eq!(untracked.coverage(), Some(Coverage::Untracked));
-        }
-    }
-
-    #[test]
-    fn only_tracked_local_overwrites_are_timed() {
-        use crate::slot::{APPENDS, IS_NEW, IS_TIMED, IS_UNTRACKED, MAY_SEEK};
-        use FileSystem::{Caching, Local};
-        #[rustfmt::skip]
-        let cases = [
-            (Coverage::New, Pattern::Extend, Local, IS_NEW),
-            (Coverage::New, Pattern::Append, Local, IS_NEW | APPENDS),
-            (Coverage::Forfeited, Pattern::Seek, Local, MAY_SEEK | IS_TIMED),
-            (Coverage::Forfeited, Pattern::Seek, Caching, MAY_SEEK),
-            (Coverage::Untracked, Pattern::Seek, Local, MAY_SEEK | IS_UNTRACKED),
-        ];
-        for (coverage, pattern, file_system, expected) in cases {
-            assert_eq!(grant_flags(&coverage, pattern, file_system), expected);
-        }
-    }
-
-    #[test]
-    fn the_range_of_the_latest_write_precedes_larger_ones() {
-        let writable = RangeSet::from_iter((1..=9).map(|it| it * 100..it * 101));
-        let best = best_ranges(&writable, 200);
-        assert_eq!(best, [200..202, 900..909, 800..808, 700..707]);
     }
 }

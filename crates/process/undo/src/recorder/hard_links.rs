@@ -11,12 +11,25 @@ use crate::{Location, Stat};
 #[derive(Debug, Default)]
 pub(crate) struct HardLinks {
     /// The latest hard link that the program has made to each inode.
-    pub(super) latest: FxHashMap<u64, Location>,
+    latest: FxHashMap<u64, Location>,
     /// For each inode that the program has linked into scratch space, a name outside it.
     pub(crate) anchors: BTreeMap<u64, Location>,
 }
 
 impl HardLinks {
+    pub(super) fn latest(&self, inode: u64) -> Option<&Location> {
+        self.latest.get(&inode)
+    }
+
+    pub(super) fn set_latest(&mut self, inode: u64, link: Location) {
+        self.latest.insert(inode, link);
+    }
+
+    /// Returns the name of `inode` outside scratch space.
+    pub(super) fn anchor(&self, inode: u64) -> Option<&Location> {
+        self.anchors.get(&inode)
+    }
+
     /// Updates the remembered paths of hard links after `moved` has been renamed from `from` to
     /// `to`. Those are each file's latest link, and its anchor (a link outside scratch space).
     pub(super) fn on_renamed(&mut self, moved: &Stat, from: &Location, to: &Location) {

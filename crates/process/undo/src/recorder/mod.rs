@@ -3,50 +3,70 @@
 //! Any number of threads serve requests concurrently. A request *reserves* the objects that it
 //! changes, and holds the lock of the shared [`State`] only while it does no I/O. A slow request
 //! therefore delays only those for the same file or directory.
+//!
+//! [`Recorder`] orchestrates the operations (`contents.rs`, `names/`) and the epochs (`epoch.rs`).
+//! Its components do not know it. They all write their records through the [`ChangeLog`], and
+//! borrow only the other components that they use.
 
+mod change_log;
 mod claims;
 mod contents;
+mod coverage;
 mod disk_space;
 mod epoch;
 mod grants;
 mod hard_links;
 mod hidden_files;
+mod lease;
+mod locator;
 mod names;
+mod nodes;
 mod old_contents;
 mod other_writers;
 mod reservations;
 mod shared_logs;
+mod state;
+mod target;
 mod write;
 mod write_behind;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs::File;
+use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use rustc_hash::FxHashMap;
-
-use crate::backup::Backups;
-use crate::inventory::{Changes, Marker, Names, ScratchSpace};
-use crate::log::change_set::ChangeSet;
+use crate::backup::{BackupDirectory, Backups};
+use crate::inventory::{Marker, ScratchSpace};
 use crate::log::journal::Journal;
-use crate::log::record::{Event, Record};
+use crate::log::record::{Note, Record};
 use crate::nfs::FileSystem;
+use crate::outside_commands::OutsideCommand;
 use crate::shared_paths::SharedPaths;
-use crate::warnings::WarnOnce;
 use crate::{
-    Caller, Error, FileId, Host, Location, Operation, Outcome, Policy, RangeSet, Result, Root,
-    Stat, lock,
+    Caller, Error, FileId, GrantTable, Host, Location, Operation, Outcome, OutsideWork, Policy,
+    Result, Root,
 };
+use change_log::ChangeLog;
+use claims::Claims;
 #[cfg(test)]
 pub(crate) use disk_space::FORFEITED_NODES_MAX;
 pub use disk_space::Reclaim;
-use disk_space::is_full;
+use disk_space::{DiskSpace, is_full};
+use grants::Grants;
 use hidden_files::HiddenFiles;
-use reservations::{Reservation, Reservations};
+use lease::{Flusher, Request};
+use locator::Locator;
+use names::{EntryLog, VictimBackups};
+use nodes::NodeFinder;
+use old_contents::OldContents;
+use other_writers::ConflictSearch;
+use reservations::Reservations;
 use shared_logs::SharedLogs;
+use state::State;
+pub(crate) use state::UnnamedFile;
+use write::Writer;
+use write_behind::EarlyWriteback;
 
 const INSPECT: &str = "inspect a file of the program";
 
@@ -56,55 +76,18 @@ pub struct Recorder {
     pub(crate) root: Root,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) journal: Arc<Journal>,
+    log: ChangeLog,
     pub(crate) backups: Backups,
     pub(crate) shared_paths: SharedPaths,
     pub(crate) hidden_files: HiddenFiles,
     pub(crate) shared_logs: SharedLogs,
     pub(crate) scratch_space: ScratchSpace,
     pub(crate) marker: Marker,
-    state: Mutex<State>,
     reservations: Reservations,
-    /// Held for writing while a directory is renamed, and for reading while a path is recorded.
-    rename_lock: RwLock<()>,
+    locator: Locator,
     /// Serializes the work outside requests: flushes, searches for conflicts, and ending an epoch.
     housekeeping: Mutex<()>,
-    flusher: OnceLock<std::thread::Thread>,
-    container_warning: WarnOnce,
-}
-
-/// What the requests share.
-#[derive(Debug, Default)]
-pub(crate) struct State {
-    /// The changes of the current epoch.
-    pub(crate) changes: ChangeSet,
-    load: epoch::Load,
-    pub(crate) space: disk_space::Space,
-    pub(crate) other_writers: other_writers::OtherWriters,
-    /// The kind of file system on each device.
-    file_systems: BTreeMap<u64, FileSystem>,
-    new_files: grants::NewFiles,
-    growing_files: write_behind::GrowingFiles,
-    saved: FxHashMap<FileId, old_contents::SavedFile>,
-    /// Descriptors that will report whether a file server has accepted the granted writes.
-    error_descriptors: FxHashMap<FileId, Arc<File>>,
-    /// What the inventory does not know yet.
-    pub(crate) inventory_changes: Changes,
-    pub(crate) hard_links: hard_links::HardLinks,
-    /// The files that were in `TMPDIR` at the job's start, and were missing at the restore.
-    pub(crate) lost_staged_files: Names,
-    pub(crate) unnamed: BTreeMap<FileId, UnnamedFile>,
-    /// The mapped files whose results in the current [`Survey`](crate::Survey) still hold. The
-    /// recorder removes a file when a system call of the program changes it.
-    pub(crate) valid_survey_results: BTreeSet<FileId>,
-}
-
-/// An open file without a name. It is not rolled back, but stored in each checkpoint.
-#[derive(Debug)]
-pub(crate) struct UnnamedFile {
-    /// The index under which the contents are stored.
-    pub(crate) index: usize,
-    /// The bytes that may have changed since the last checkpoint.
-    pub(crate) written: RangeSet,
+    flusher: Flusher,
 }
 
 impl Recorder {
@@ -122,17 +105,16 @@ impl Recorder {
             shared_paths: SharedPaths::new(&root, policy),
             hidden_files: HiddenFiles::new(&root, &host, policy),
             shared_logs: SharedLogs::new(&root, &host, policy),
+            log: ChangeLog::new(&root, &journal),
+            locator: Locator::new(&root, &host),
             root,
             host,
             journal,
             backups: Backups::default(),
             scratch_space,
-            state: Mutex::default(),
             reservations: Reservations::default(),
-            container_warning: WarnOnce::default(),
-            rename_lock: RwLock::default(),
             housekeeping: Mutex::default(),
-            flusher: OnceLock::new(),
+            flusher: Flusher::default(),
         };
 
         // Writing out the queued records yields the end of the log. Backups are tagged with that
@@ -150,13 +132,13 @@ impl Recorder {
     pub fn perform(&self, caller: &mut dyn Caller, operation: &Operation) -> Result<Outcome> {
         self.journal.check_not_failed()?;
         // If backups are crowding the disk, the thread retries until a checkpoint has freed them.
-        if self.must_wait_for_space(operation) {
+        if self.disk_space().must_wait(operation) {
             return Ok(Outcome::Retry);
         }
 
         // The job may change files only during a period that the log announces, its lease. This
         // starts one if necessary, and keeps it from ending during the operation.
-        let _request = self.begin_request();
+        let _request = Request::begin(&self.log, &self.flusher);
         let outcome = match operation {
             Operation::Write(write) => self.write(caller, write),
             Operation::Resize(file, size) => self.resize(caller, file, *size),
@@ -177,44 +159,14 @@ impl Recorder {
             // Plurix's own files appear not to exist.
             Err(Error::Protected) => Ok(Outcome::failure(libc::ENOENT)),
             // Backups may have filled the disk. Retry after a checkpoint has released them.
-            Err(Error::System { source, .. }) if is_full(&source) && self.can_free_space() => {
-                self.prepare_retry_after_full_disk();
+            Err(Error::System { source, .. })
+                if is_full(&source) && self.disk_space().can_free_space() =>
+            {
+                self.disk_space().prepare_retry_after_full_disk();
                 Ok(Outcome::Retry)
             }
             outcome => outcome,
         }
-    }
-
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
-    /// Adds `record` to the journal and to the change set.
-    fn record(&self, state: &mut State, record: Record) {
-        if !state.changes.is_forfeited {
-            self.journal.append(&record);
-        }
-        state.changes.apply(record);
-    }
-
-    /// Records an `event` of object `id`. The caller must not hold the lock of the state.
-    fn record_event(&self, id: FileId, event: Event) {
-        let state = &mut *self.state();
-        let is_foreign = matches!(event, Event::Foreign(_));
-        self.record(state, Record::Object(id, event));
-        if is_foreign {
-            self.on_foreign_change(state, id);
-        }
-    }
-
-    /// Returns the kind of file system that `file` is on. It is examined only once per device.
-    fn file_system(&self, file: &File, stat: &Stat) -> FileSystem {
-        if let Some(known) = self.state().file_systems.get(&stat.id.device) {
-            return *known;
-        }
-        let kind = FileSystem::of(file);
-        self.state().file_systems.insert(stat.id.device, kind);
-        kind
     }
 
     /// Makes all further changes and checkpoints fail with `reason`, so that the job rolls back.
@@ -241,7 +193,203 @@ impl Recorder {
 
     /// Returns a remaining name of a file that was opened under a name which has been deleted.
     pub(crate) fn other_name(&self, inode: u64) -> Option<Location> {
-        let link = self.state().hard_links.latest.get(&inode).cloned();
-        link.filter(|it| self.root.refers_to(it, inode))
+        self.log.other_name(inode)
     }
+
+    /// Notes that the job has released its exclusive lock on `id`, which was empty when locked.
+    ///
+    /// Such a lock file protects other files, which other processes may use next. If the job has
+    /// changed any file with data, this requests a checkpoint, so that no rollback undoes that
+    /// change.
+    pub fn on_unlocked(&self, id: FileId) {
+        let state = &mut *self.state();
+        state.other_writers.on_unlocked(&state.changes, id);
+    }
+
+    /// Returns whether the job has committed a transaction that other processes may build on, and
+    /// that only a checkpoint can make permanent.
+    pub fn has_published_changes(&self) -> bool {
+        let state = &mut *self.state();
+        state.other_writers.poll_published_changes(&state.changes)
+    }
+
+    /// Searches for files that would prevent a rollback, because another process has changed or
+    /// removed them. Each call examines only a batch of the files that the job has written.
+    ///
+    /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
+    pub fn find_conflicts(&self) -> Option<String> {
+        self.conflict_search().run()
+    }
+
+    /// Records durably that the job is about to start `work` with the given command `line`.
+    /// Also requests an early checkpoint, after which no rollback repeats the command.
+    ///
+    /// # Errors
+    /// After any error, the command must not run.
+    pub fn record_outside_command(&self, work: OutsideWork, line: &str) -> Result<()> {
+        self.host.check_lease()?;
+        let note = Note::OutsideCommand(OutsideCommand::new(work, line));
+        self.journal.append(&Record::Note(note));
+        self.state().other_writers.request_checkpoint();
+        self.journal.sync().map(drop)
+    }
+
+    /// Starts the writeback of the bytes by which the job has extended large files. This blocks
+    /// while the disk's queue is full. A write error is reported by the next checkpoint's sync.
+    pub fn write_behind(&self) {
+        self.early_writeback().start();
+    }
+
+    /// Returns the backups that only records before `position` refer to. Pass them to
+    /// [`Files::delete_backups`](crate::Files::delete_backups) before those records are removed.
+    pub fn take_backups(&self, position: u64) -> Vec<PathBuf> {
+        self.backups.take_expired(position)
+    }
+
+    /// Lets changes to files continue after they have waited for the checkpoint that
+    /// [`request_space`](Host::request_space) asked for, in order to free the backups.
+    ///
+    /// If no checkpoint was possible, but a call of the program has failed for lack of space, the
+    /// backups are deleted anyway. The job then cannot roll back until its next checkpoint.
+    pub fn end_reclaim(&self, reclaim: Reclaim) -> Result<()> {
+        self.disk_space().end_reclaim(reclaim)
+    }
+
+    /// Returns whether backups have recently competed with the program for disk space, and a
+    /// rollback is possible.
+    #[must_use]
+    pub fn was_short_of_space(&self) -> bool {
+        let state = self.state();
+        !state.changes.is_forfeited && state.space.was_recently_short()
+    }
+
+    /// Returns the table of grants. A thread that follows its rules may write without a request.
+    pub fn grant_table(&self) -> &Arc<GrantTable> {
+        &self.journal.table
+    }
+
+    /// Calls `store` with a backup directory for `file` on `device`. See
+    /// [`Backups::store`].
+    pub(crate) fn store_backup<T>(
+        &self,
+        file: &Location,
+        device: u64,
+        store: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
+    ) -> Result<io::Result<T>> {
+        self.backups
+            .store(&self.root, &self.journal, file, device, store)
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.log.state()
+    }
+}
+
+/// The components that borrow parts of the recorder.
+impl Recorder {
+    fn conflict_search(&self) -> ConflictSearch<'_> {
+        ConflictSearch {
+            root: &self.root,
+            log: &self.log,
+            backups: &self.backups,
+            reservations: &self.reservations,
+            housekeeping: &self.housekeeping,
+            grants: self.grants(),
+        }
+    }
+
+    fn early_writeback(&self) -> EarlyWriteback<'_> {
+        EarlyWriteback {
+            root: &self.root,
+            host: &*self.host,
+            log: &self.log,
+            scratch_space: &self.scratch_space,
+        }
+    }
+
+    fn disk_space(&self) -> DiskSpace<'_> {
+        DiskSpace {
+            root: &self.root,
+            host: &*self.host,
+            log: &self.log,
+            backups: &self.backups,
+        }
+    }
+
+    fn grants(&self) -> Grants<'_> {
+        Grants {
+            root: &self.root,
+            log: &self.log,
+            backups: &self.backups,
+            reservations: &self.reservations,
+            shared_logs: &self.shared_logs,
+            disk_space: self.disk_space(),
+        }
+    }
+
+    fn nodes(&self) -> NodeFinder<'_> {
+        NodeFinder {
+            root: &self.root,
+            log: &self.log,
+            backups: &self.backups,
+            locator: &self.locator,
+            hidden_files: &self.hidden_files,
+        }
+    }
+
+    fn claims(&self) -> Claims<'_> {
+        Claims {
+            root: &self.root,
+            log: &self.log,
+            scratch_space: &self.scratch_space,
+            marker: &self.marker,
+        }
+    }
+
+    fn old_contents(&self) -> OldContents<'_> {
+        OldContents {
+            root: &self.root,
+            host: &*self.host,
+            log: &self.log,
+            backups: &self.backups,
+            disk_space: self.disk_space(),
+        }
+    }
+
+    fn writer(&self) -> Writer<'_> {
+        Writer {
+            log: &self.log,
+            shared_logs: &self.shared_logs,
+            old_contents: self.old_contents(),
+            grants: self.grants(),
+            disk_space: self.disk_space(),
+        }
+    }
+
+    fn entry_log(&self) -> EntryLog<'_> {
+        EntryLog {
+            log: &self.log,
+            hidden_files: &self.hidden_files,
+            nodes: self.nodes(),
+            claims: self.claims(),
+        }
+    }
+
+    fn victim_backups(&self) -> VictimBackups<'_> {
+        VictimBackups {
+            root: &self.root,
+            log: &self.log,
+            backups: &self.backups,
+            scratch_space: &self.scratch_space,
+            shared_paths: &self.shared_paths,
+            grants: self.grants(),
+            disk_space: self.disk_space(),
+        }
+    }
+}
+
+/// Returns whether changes on `file_system` must be synced. That is unnecessary only on a local
+/// disk of a job that is not resumable, since such a job does not outlive a power failure.
+fn needs_sync(host: &dyn Host, file_system: Option<FileSystem>) -> bool {
+    host.is_resumable() || file_system != Some(FileSystem::Local)
 }

@@ -18,18 +18,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use rustc_hash::FxHashMap;
 use rustix::fs::OFlags;
 
-use super::contents::Target;
-use super::{Recorder, is_full};
+use super::change_log::ChangeLog;
+use super::disk_space::{DiskSpace, can_spare, is_full};
+use super::needs_sync;
+use super::target::Target;
 use crate::access::{create_private, open, open_as_owner};
-use crate::backup::{BackupDirectory, BeforeImage, Extent, Source, copy_range};
+use crate::backup::{BackupDirectory, Backups, BeforeImage, Extent, Source, copy_range};
 use crate::error::Context as _;
 use crate::log::change_set::ChangeSet;
 use crate::log::record::Event;
 use crate::mutant::Mutant;
 use crate::{
-    Caller, FileId, Location, Lock, PAGE_BYTES, RangeSet, Result, Root, data_pages, procfs, random,
+    FileId, Host, Location, PAGE_BYTES, RangeSet, Result, Root, data_pages, procfs, random,
 };
 
 /// Maximum number of old bytes in one record.
@@ -41,9 +44,40 @@ const LOG_FALLBACK_BYTES_MAX: u64 = 256 << 20;
 /// Copying this many bytes takes about as long as a request.
 const REQUEST_COST_BYTES: u64 = 32 << 10;
 
+/// The files whose old contents this epoch has begun to save.
+#[derive(Debug, Default)]
+pub(super) struct SavedFiles {
+    files: FxHashMap<FileId, SavedFile>,
+}
+
+impl SavedFiles {
+    /// Counts a request to overwrite file `id`, and returns the number of those in this epoch.
+    fn count_overwrite_request(&mut self, id: FileId) -> u64 {
+        let saved = self.files.entry(id).or_default();
+        saved.requests += 1;
+        saved.requests
+    }
+
+    fn backup(&self, id: FileId) -> Option<Backup> {
+        self.files.get(&id)?.backup.clone()
+    }
+
+    fn set_backup(&mut self, id: FileId, backup: Option<Backup>) {
+        self.files.entry(id).or_default().backup = backup;
+    }
+
+    fn forget(&mut self, id: FileId) {
+        self.files.remove(&id);
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.files.clear();
+    }
+}
+
 /// The progress of saving one file in this epoch.
 #[derive(Debug, Default)]
-pub(super) struct SavedFile {
+struct SavedFile {
     backup: Option<Backup>,
     /// Number of requests for overwrites.
     requests: u64,
@@ -83,32 +117,16 @@ impl Backup {
     }
 }
 
-/// Stands in for a thread whose mapping outlasts an epoch.
-struct MappingOwner;
-
-impl Caller for MappingOwner {
-    fn execute(&mut self) -> Option<i64> {
-        None
-    }
-
-    fn locate(&mut self, file: &File) -> Vec<PathBuf> {
-        Vec::from_iter(fs::read_link(procfs::path_of(file)))
-    }
-
-    fn has_same_rights(&mut self) -> bool {
-        false
-    }
-
-    fn lock(&mut self) -> Option<Lock> {
-        None
-    }
-
-    fn is_alone(&self) -> bool {
-        false
-    }
+/// Saves the bytes that a change is about to destroy, in the log or in a backup.
+pub(super) struct OldContents<'a> {
+    pub(super) root: &'a Root,
+    pub(super) host: &'a dyn Host,
+    pub(super) log: &'a ChangeLog,
+    pub(super) backups: &'a Backups,
+    pub(super) disk_space: DiskSpace<'a>,
 }
 
-impl Recorder {
+impl OldContents<'_> {
     /// Returns the result of `select` for the [`before_image`] of `target`, or the default value if
     /// there is none.
     fn with_before_image<T: Default>(
@@ -116,19 +134,23 @@ impl Recorder {
         target: &Target<'_>,
         select: impl FnOnce(&BeforeImage) -> T,
     ) -> T {
-        let state = self.state();
+        let state = self.log.state();
         before_image(&state.changes, target).map_or_else(T::default, select)
     }
 
     /// Saves the bytes that `target` had in `range` at the start of the epoch, before the job
     /// destroys them (invariant 1). Often saves more than `range`, so that later writes nearby are
     /// cheap.
-    pub(super) fn save_old_contents(&self, target: &Target<'_>, range: Range<u64>) -> Result<()> {
+    pub(super) fn save(&self, target: &Target<'_>, range: Range<u64>) -> Result<()> {
         let is_beyond_end = range.start >= target.stat.version.size;
         if is_beyond_end || !self.needs_old_contents(target) {
             return Ok(());
         }
-        let requests = self.count_overwrite_request(target.stat.id);
+        let requests = self
+            .log
+            .state()
+            .saved
+            .count_overwrite_request(target.stat.id);
         let planned = self.plan_save(target, range.clone(), requests);
 
         let start = Instant::now();
@@ -146,15 +168,7 @@ impl Recorder {
 
     /// Returns whether a rollback would have to restore the contents of `target`.
     fn needs_old_contents(&self, target: &Target<'_>) -> bool {
-        before_image(&self.state().changes, target).is_some()
-    }
-
-    /// Counts a request to overwrite file `id`, and returns the number of those in this epoch.
-    fn count_overwrite_request(&self, id: FileId) -> u64 {
-        let mut state = self.state();
-        let saved = state.saved.entry(id).or_default();
-        saved.requests += 1;
-        saved.requests
+        before_image(&self.log.state().changes, target).is_some()
     }
 
     /// Returns the old bytes to save before `range` of `target` is overwritten. The file has had
@@ -194,7 +208,7 @@ impl Recorder {
         }
         let location = target
             .node
-            .and_then(|node| self.state().changes.location(node))
+            .and_then(|node| self.log.state().changes.location(node))
             .unwrap_or_default();
         let action = format!("save the old contents of {}", self.root.describe(&location));
         let source =
@@ -211,17 +225,17 @@ impl Recorder {
             Ok(directory) => return Ok(Some(directory)),
             Err(error) => error,
         };
-        if is_full(&backup_error) && self.can_free_space() {
+        if is_full(&backup_error) && self.disk_space.can_free_space() {
             // The call is repeated once a checkpoint has freed space.
             return Err(backup_error).context(action);
         }
         let fits_into_log = data.len() <= LOG_FALLBACK_BYTES_MAX;
         if fits_into_log {
             // Forget the backup file, so that it is not used again after a failed write or sync.
-            self.state().saved.remove(&target.stat.id);
+            self.log.state().saved.forget(target.stat.id);
             self.copy_to_log(target, &source, &data, &action)?;
         } else {
-            self.forfeit_until_checkpoint()?;
+            self.disk_space.forfeit_until_checkpoint()?;
         }
         Ok(None)
     }
@@ -280,11 +294,12 @@ impl Recorder {
     fn record_extents(&self, target: &Target<'_>, extents: &[Extent]) -> Result<()> {
         // Each record must fit into the journal's ring buffer.
         for chunk in extents.chunks(EXTENTS_MAX) {
-            self.journal.make_room_in_ring()?;
-            self.record_event(target.stat.id, Event::Saved(chunk.to_vec()));
+            self.log.journal().make_room_in_ring()?;
+            self.log
+                .record_event(target.stat.id, Event::Saved(chunk.to_vec()));
             // A `Mutant` is a deliberate bug that only tests enable.
             if !Mutant::UnsyncedBeforeImage.is_active() {
-                self.journal.require_sync();
+                self.log.journal().require_sync_before_next_change();
             }
         }
         Ok(())
@@ -302,37 +317,29 @@ impl Recorder {
         create: impl Fn(PathBuf) -> io::Result<()>,
     ) -> Result<io::Result<Backup>> {
         let id = target.stat.id;
-        if let Some(backup) = self.state().saved.get(&id).and_then(|it| it.backup.clone()) {
+        if let Some(backup) = self.log.state().saved.backup(id) {
             return Ok(Ok(backup));
         }
         let name = format!("contents-{:x}", random());
-        let created = self.store_backup(location, id.device, |directory| {
+        let create_in = |directory: &Arc<BackupDirectory>| {
             create(directory.path(name.as_ref()))?;
             // Records will refer to the file by name, so its directory entry must be durable.
-            if self.needs_sync(Some(target.file_system)) {
+            if needs_sync(self.host, Some(target.file_system)) {
                 crate::sync::sync_file(&directory.handle)?;
             }
             Ok(Backup {
                 directory: Arc::clone(directory),
                 location: Arc::new(directory.location.child(name.as_ref())),
             })
-        })?;
+        };
+        let journal = self.log.journal();
+        let created = self
+            .backups
+            .store(self.root, journal, location, id.device, create_in)?;
         // Remember the backup for the rest of the epoch. After an error, the next call tries again.
         let backup = created.as_ref().ok().cloned();
-        self.state().saved.entry(id).or_default().backup = backup;
+        self.log.state().saved.set_backup(id, backup);
         Ok(created)
-    }
-
-    /// Calls `store` with a backup directory for `file` on `device`. See
-    /// [`Backups::store`](crate::backup::Backups::store).
-    pub(crate) fn store_backup<T>(
-        &self,
-        file: &Location,
-        device: u64,
-        store: impl FnMut(&Arc<BackupDirectory>) -> io::Result<T>,
-    ) -> Result<io::Result<T>> {
-        self.backups
-            .store(&self.root, &self.journal, file, device, store)
     }
 
     /// Copies the `data` ranges of `source`, a readable descriptor of `target`, to the file's
@@ -347,7 +354,7 @@ impl Recorder {
         source: &File,
         data: &RangeSet,
     ) -> Result<io::Result<Arc<BackupDirectory>>> {
-        if !super::disk_space::can_spare(source, data.len()) {
+        if !can_spare(source, data.len()) {
             return Ok(Err(io::ErrorKind::StorageFull.into()));
         }
         let create_empty_file = |path: PathBuf| create_private(&path).map(drop);
@@ -373,40 +380,15 @@ impl Recorder {
         data: &RangeSet,
     ) -> io::Result<Vec<Extent>> {
         let (file, extents) = backup.append(source, data)?;
-        if self.needs_sync(Some(target.file_system)) {
+        if needs_sync(self.host, Some(target.file_system)) {
             file.sync_data()?;
         }
         Ok(extents)
     }
 
-    /// Saves the whole contents of a `file` that is still mapped for writing when a new epoch
-    /// starts, because stores to the mapping are not observed.
-    ///
-    /// `previous` has the contents that were saved in the previous epoch, and the ranges known to
-    /// be unchanged since. With it, only the modified pages need to be copied.
-    pub(crate) fn save_still_mapped(
-        &self,
-        file: &File,
-        previous: Option<(&BeforeImage, &RangeSet)>,
-    ) -> Result<()> {
-        // Proceed as for a request that maps the file, and first record its original state.
-        // No thread is making a call, so `MappingOwner` stands in for one.
-        let _request = self.begin_request();
-        let target = self.prepare_target(&mut MappingOwner, file)?;
-
-        let has_unsaved_bytes = |image: &BeforeImage| !image.all_unsaved().is_empty();
-        if let Some((previous_image, known_equal)) = previous
-            && self.with_before_image(&target, has_unsaved_bytes)
-        {
-            self.reuse_backup(&target, previous_image, known_equal)?;
-        }
-
-        // This saves whatever the previous backup has not covered.
-        match self.prepare_mapped_stores(&target) {
-            // Stores cannot be made to wait for space, so give up rolling back this epoch.
-            Err(crate::Error::System { source, .. }) if is_full(&source) => self.forfeit_rollback(),
-            result => result,
-        }
+    /// Returns whether a rollback needs bytes of `target` that are not saved yet.
+    pub(super) fn has_unsaved_bytes(&self, target: &Target<'_>) -> bool {
+        self.with_before_image(target, |image| !image.all_unsaved().is_empty())
     }
 
     /// Avoids copying a mapped file again, by reusing the backup of `image`, which has its contents
@@ -414,14 +396,13 @@ impl Recorder {
     /// The `known_equal` ranges need no comparison.
     ///
     /// Does nothing if reuse is impossible or wasteful. The caller saves whatever remains unsaved.
-    fn reuse_backup(
+    pub(super) fn reuse_backup(
         &self,
         target: &Target<'_>,
         image: &BeforeImage,
         known_equal: &RangeSet,
     ) -> Result<()> {
-        let Some((old_backup, equal)) = find_reusable(&self.root, target, image, known_equal)
-        else {
+        let Some((old_backup, equal)) = find_reusable(self.root, target, image, known_equal) else {
             return Ok(());
         };
 

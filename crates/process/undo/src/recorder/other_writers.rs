@@ -11,16 +11,18 @@
 //! A node is *claimed* once the log has the object's original state, before the job changes it.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rustc_hash::FxHashMap;
 
-use super::contents::Target;
-use super::{Recorder, State};
+use super::change_log::ChangeLog;
+use super::grants::Grants;
+use super::reservations::Reservations;
+use crate::backup::Backups;
 use crate::log::change_set::{Access, ChangeSet, Node, NodeId};
-use crate::log::record::{Event, Record, Sharing};
 use crate::stat::Version;
-use crate::{Caller, FileId, Location, Lock, Stat, shared_paths};
+use crate::{FileId, Location, Lock, Root, Stat, shared_paths};
 
 /// An object is no longer contended after this many changes without one of another process.
 const SOLE_CHANGES_MIN: u32 = 128;
@@ -39,7 +41,7 @@ pub(crate) struct OtherWriters {
     /// The files that the job has written under a lock.
     locked: FxHashMap<FileId, Locked>,
     /// Whether this epoch should end early, as after the release of a lock file.
-    pub(crate) needs_checkpoint: bool,
+    needs_checkpoint: bool,
     /// The files of this epoch that a rollback would refuse.
     conflicts: BTreeSet<NodeId>,
     /// The index of the next node to examine.
@@ -81,10 +83,47 @@ impl OtherWriters {
         self.contended.contains_key(&id)
     }
 
+    /// Returns the lock under which the job has written file `id`.
+    pub(super) fn lock_of(&self, id: FileId) -> Option<Lock> {
+        self.locked.get(&id).map(|it| it.lock)
+    }
+
+    /// Asks for this epoch to end early.
+    pub(crate) fn request_checkpoint(&mut self) {
+        self.needs_checkpoint = true;
+    }
+
+    /// Notes that another process has changed or removed the file `node`.
+    pub(super) fn add_conflict(&mut self, node: NodeId) {
+        self.conflicts.insert(node);
+    }
+
+    /// Notes that the object with `stat` has just been claimed. A file that the job writes under a
+    /// lock becomes contended if it has changed since the last epoch.
+    pub(super) fn on_claimed(&mut self, stat: &Stat) {
+        let locked = self.locked.get(&stat.id);
+        if locked.is_some_and(|it| !it.version.has_same_contents(stat.version)) {
+            self.mark_contended(stat.id);
+        }
+    }
+
+    /// Counts a change by the job to object `id`. Returns whether that ends its contention.
+    pub(super) fn count_own_change(&mut self, id: FileId) -> bool {
+        let Some(count) = self.contended.get_mut(&id) else {
+            return false;
+        };
+        *count += 1;
+        let has_contention_ended = *count > SOLE_CHANGES_MIN;
+        if has_contention_ended {
+            self.contended.remove(&id);
+        }
+        has_contention_ended
+    }
+
     /// Returns whether other processes may already build on the job's `changes`, so that a
     /// checkpoint should make them permanent soon. That is assumed after the release of a lock
     /// file, and after a transaction on a database.
-    fn poll_published_changes(&mut self, changes: &ChangeSet) -> bool {
+    pub(super) fn poll_published_changes(&mut self, changes: &ChangeSet) -> bool {
         // This flag requests an early checkpoint, mainly after the release of a lock file.
         let mut has_published = self.needs_checkpoint;
         // Poll every database even if the answer is known, because polling updates its timer.
@@ -117,7 +156,7 @@ impl OtherWriters {
     }
 
     /// Notes that the job writes the file with `stat` under `lock`.
-    fn on_locked_write(&mut self, stat: &Stat, lock: Lock) {
+    pub(super) fn on_locked_write(&mut self, stat: &Stat, lock: Lock) {
         let locked = Locked {
             lock,
             version: stat.version,
@@ -128,7 +167,7 @@ impl OtherWriters {
 
     /// Notes that the job has released its exclusive lock on `id`. If that is a lock file, and
     /// `changes` has a changed file with data, the epoch should end early.
-    fn on_unlocked(&mut self, changes: &ChangeSet, id: FileId) {
+    pub(super) fn on_unlocked(&mut self, changes: &ChangeSet, id: FileId) {
         // The file was empty when it was locked, and is a lock file unless the job has filled it
         // since, as libraries such as HDF5 do. Without a node, the job has not touched it.
         let is_lock_file = changes.get(id).is_none_or(|it| it.size() == 0);
@@ -185,125 +224,25 @@ fn conflict_blocks_rollback(node: &Node) -> bool {
     is_missing || !can_stay
 }
 
-impl State {
-    /// Notes a conflict because the file `node` was not found at its recorded `location`, unless
-    /// the job itself may have moved it, or a rollback would delete it anyway.
-    fn on_file_missing(&mut self, node: NodeId, location: Location) {
-        let may_be_renaming = self.load.active_requests > 0;
-        let has_just_renamed = self.changes.location(node) != Some(location);
-        if may_be_renaming || has_just_renamed {
-            return;
-        }
-        let is_deleted_by_rollback = self.changes[node].is_new();
-        if !is_deleted_by_rollback {
-            self.other_writers.conflicts.insert(node);
-        }
-    }
+/// Searches for files that another process has changed or removed since the job changed them.
+pub(super) struct ConflictSearch<'a> {
+    pub(super) root: &'a Root,
+    pub(super) log: &'a ChangeLog,
+    pub(super) backups: &'a Backups,
+    pub(super) reservations: &'a Reservations,
+    pub(super) housekeeping: &'a Mutex<()>,
+    pub(super) grants: Grants<'a>,
 }
 
-impl Recorder {
-    /// Returns whether `node` has a path that `--shared` exempts from rollbacks.
-    pub(super) fn has_shared_path(&self, node: NodeId) -> bool {
-        !self.shared_paths.is_empty()
-            && self
-                .state()
-                .changes
-                .location(node)
-                .is_some_and(|it| self.shared_paths.contains(&it))
-    }
-
-    /// Logs whether other processes are likely to use object `id`, if that differs from what is
-    /// recorded. A rollback needs this to decide who has made a change, so the record must be
-    /// durable before the job's next change.
-    fn record_sharing(&self, state: &mut State, id: FileId) {
-        let sharing = Sharing {
-            is_locked: state.other_writers.uses_locks(id),
-            is_contended: state.other_writers.is_contended(id),
-            is_output: self.root.output(id).is_some(),
-        };
-        let recorded = state.changes.get(id).map(|node| node.sharing);
-        if recorded.is_some_and(|it| it != sharing) {
-            self.record(state, Record::Object(id, Event::Sharing(sharing)));
-            self.journal.require_sync();
-        }
-    }
-
-    /// Logs whether other processes are likely to use an object that has just been claimed. A file
-    /// that the job writes under a lock becomes contended if it has changed since the last epoch.
-    pub(super) fn record_initial_sharing(&self, state: &mut State, stat: &Stat) {
-        let locked = state.other_writers.locked.get(&stat.id);
-        if locked.is_some_and(|it| !it.version.has_same_contents(stat.version)) {
-            state.other_writers.mark_contended(stat.id);
-        }
-        self.record_sharing(state, stat.id);
-    }
-
-    /// Notes that another process has changed object `id` after the job did. The object becomes
-    /// *contended*, so that each further change to it waits for a durable record.
-    pub(super) fn on_foreign_change(&self, state: &mut State, id: FileId) {
-        let Some(node) = state.changes.find(id) else {
-            return;
-        };
-        state.other_writers.mark_contended(id);
-        self.record_sharing(state, id);
-
-        // Only files count as conflicts, since processes commonly share a directory.
-        if !state.changes[node].is_directory() {
-            state.other_writers.conflicts.insert(node);
-        }
-    }
-
-    /// Counts a change by the job, after enough of which object `id` is no longer contended.
-    pub(super) fn count_own_change(&self, state: &mut State, id: FileId) {
-        if let Some(count) = state.other_writers.contended.get_mut(&id) {
-            *count += 1;
-            if *count > SOLE_CHANGES_MIN {
-                state.other_writers.contended.remove(&id);
-                self.record_sharing(state, id);
-            }
-        }
-    }
-
-    /// Returns the kind of file lock under which the thread `caller` overwrites `target`, if any. A
-    /// lock suggests that other processes use the file, so this also remembers and logs it.
-    pub(super) fn note_lock(&self, caller: &mut dyn Caller, target: &Target<'_>) -> Option<Lock> {
-        let id = target.stat.id;
-        // Once a file was written under a lock, assume the same lock instead of querying it again.
-        let known = self.state().other_writers.locked.get(&id).map(|it| it.lock);
-        let lock = known.or_else(|| caller.lock())?;
-        let state = &mut *self.state();
-        state.other_writers.on_locked_write(&target.stat, lock);
-        self.record_sharing(state, id);
-        Some(lock)
-    }
-
-    /// Notes that the job has released its exclusive lock on `id`, which was empty when locked.
-    ///
-    /// Such a lock file protects other files, which other processes may use next. If the job has
-    /// changed any file with data, this requests a checkpoint, so that no rollback undoes that
-    /// change.
-    pub fn on_unlocked(&self, id: FileId) {
-        let state = &mut *self.state();
-        state.other_writers.on_unlocked(&state.changes, id);
-    }
-
-    /// Returns whether the job has committed a transaction that other processes may build on, and
-    /// that only a checkpoint can make permanent.
-    pub fn has_published_changes(&self) -> bool {
-        let state = &mut *self.state();
-        state.other_writers.poll_published_changes(&state.changes)
-    }
-
-    /// Searches for files that would prevent a rollback, because another process has changed or
-    /// removed them. Each call examines only a batch of the files that the job has written.
-    ///
-    /// Returns the names of all such files found in this epoch, as text for a message, or `None`.
-    pub fn find_conflicts(&self) -> Option<String> {
+impl ConflictSearch<'_> {
+    /// Examines the next batch of files. Returns the names of all files found in this epoch that
+    /// would prevent a rollback, as text for a message, or `None`.
+    pub(super) fn run(&self) -> Option<String> {
         self.request_checkpoint_if_backups_are_lost();
         for id in self.files_to_examine() {
             self.check_for_conflict(id);
         }
-        let state = self.state();
+        let state = self.log.state();
         let locations = state.other_writers.blocking_files(&state.changes);
         drop(state);
         let names = Vec::from_iter(locations.iter().map(|it| self.root.describe(it)));
@@ -314,17 +253,17 @@ impl Recorder {
     /// rollback needs. The checkpoint makes them unnecessary.
     fn request_checkpoint_if_backups_are_lost(&self) {
         if self.backups.is_any_deleted() {
-            self.state().other_writers.needs_checkpoint = true;
+            self.log.state().other_writers.request_checkpoint();
         }
     }
 
     /// Returns the next batch of files to check for changes by other processes: regular files that
     /// the job has written in this epoch, and is not writing now.
     fn files_to_examine(&self) -> Vec<FileId> {
-        let state = &mut *self.state();
+        let state = &mut *self.log.state();
         // The log switches to lazy syncs when the job changes files frequently. Skip new files
         // then, so that these checks do not compete with the job for the file server.
-        let is_job_busy = self.journal.is_lazy();
+        let is_job_busy = self.log.journal().is_lazy();
         let is_worth_examining = |node: &&Node| {
             let is_written_file = node.kind == libc::S_IFREG && node.access != Access::None;
             let is_being_written = node.unfinished_change.is_some();
@@ -343,25 +282,25 @@ impl Recorder {
     fn check_for_conflict(&self, id: FileId) {
         // Keep the epoch from ending, and the job from changing the file: reserve it against
         // requests, and revoke the grant that lets the program write it without a request.
-        let _housekeeping = crate::lock(&self.housekeeping);
+        let _housekeeping = crate::lock(self.housekeeping);
         let Some(_reservation) = self.reservations.try_reserve(id) else {
             return;
         };
-        let Ok(_revoked_slot) = self.revoke_grant(id) else {
+        let Ok(_revoked_slot) = self.grants.revoke(id) else {
             return;
         };
 
-        let Some(node) = self.state().changes.find(id) else {
+        let Some(node) = self.log.state().changes.find(id) else {
             return;
         };
-        let Some(location) = self.state().changes.location(node) else {
+        let Some(location) = self.log.state().changes.location(node) else {
             return;
         };
         match self.root.stat(&location) {
             // This notes a conflict if the job's records do not explain the file's size and times.
-            Ok(Some(stat)) if stat.id.inode == id.inode => self.check_for_other_writers(&stat),
+            Ok(Some(stat)) if stat.id.inode == id.inode => self.log.check_for_other_writers(&stat),
             // The path is gone, or refers to another file.
-            Ok(_) => self.state().on_file_missing(node, location),
+            Ok(_) => self.log.state().on_file_missing(node, location),
             Err(_) => {}
         }
     }

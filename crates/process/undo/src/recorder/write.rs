@@ -14,15 +14,20 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use libc::{EINVAL, RWF_APPEND, RWF_NOAPPEND, S_ISGID, S_ISUID};
-use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::fs::OFlags;
 
-use super::contents::Target;
-use super::{INSPECT, Recorder, is_full};
+use super::INSPECT;
+use super::change_log::ChangeLog;
+use super::disk_space::{DiskSpace, is_full};
+use super::grants::Grants;
+use super::old_contents::OldContents;
+use super::shared_logs::SharedLogs;
+use super::target::Target;
 use crate::error::Context as _;
-use crate::log::record::{Change, ChangeKind, Event, Head};
+use crate::log::record::{ChangeKind, Event, Head};
 use crate::nfs::FileSystem;
 use crate::operation::error_result;
-use crate::{Caller, FileId, Lock, Outcome, Result, Stat, Write};
+use crate::{Caller, Lock, Outcome, Result, Stat, Write};
 
 /// A larger write is not worth copying in order to save one stop of the program.
 const EMULATED_BYTES_MAX: u64 = 64 << 10;
@@ -171,29 +176,37 @@ impl WriteFailure {
     }
 }
 
-impl Recorder {
-    /// Records and performs a call of the `write` family, after saving the bytes that it
-    /// overwrites. Then tries to issue a grant, which lets the program make similar writes without
-    /// a request.
-    pub(super) fn write(&self, caller: &mut dyn Caller, write: &Write) -> Result<Outcome> {
-        let flags = fcntl_getfl(&write.file).context(INSPECT)?;
-        // These calls fail or write nothing.
-        if flags & OFlags::RWMODE == OFlags::RDONLY || write.length == 0 {
-            return Ok(Outcome::Proceed);
-        }
-        let mut target = self.prepare_target(caller, &write.file)?;
+/// Carries out a write to a file that the request has reserved and claimed.
+pub(super) struct Writer<'a> {
+    pub(super) log: &'a ChangeLog,
+    pub(super) shared_logs: &'a SharedLogs,
+    pub(super) old_contents: OldContents<'a>,
+    pub(super) grants: Grants<'a>,
+    pub(super) disk_space: DiskSpace<'a>,
+}
+
+impl Writer<'_> {
+    /// Records and performs `write`, and then tries to grant similar writes to `target`. `flags`
+    /// are the file's status flags, from `F_GETFL`.
+    pub(super) fn write(
+        &self,
+        caller: &mut dyn Caller,
+        mut target: Target<'_>,
+        write: &Write,
+        flags: OFlags,
+    ) -> Result<Outcome> {
         // Kernel files, such as those in `/proc`, are never rolled back.
         if target.file_system == FileSystem::Virtual {
             return Ok(Outcome::Proceed);
         }
-        if self.would_bypass_output_filter(write, target.stat.id) {
+        if self.would_bypass_output_filter(write, &target) {
             // Fail as `sendfile` does with `O_APPEND`, so that the program falls back to `write`.
             return Ok(Outcome::failure(EINVAL));
         }
 
         // If this write will be flushed to a file server to check for space, flush the earlier ones
         // first, so that their errors are not taken for its own.
-        if let Err(error) = self.flush_earlier_writes(&target) {
+        if let Err(error) = self.disk_space.flush_earlier_writes(&target) {
             // Without Plurix, a later `write` or `close` would have reported this error.
             return Ok(Outcome::Return(error_result(&error)));
         }
@@ -204,7 +217,7 @@ impl Recorder {
         let plan = WritePlan::new(write, before);
         let is_overwrite = plan.range.start < before.size;
         let lock = if is_overwrite {
-            self.note_lock(caller, &target)
+            self.log.note_lock(caller, &target.stat)
         } else {
             None
         };
@@ -213,7 +226,8 @@ impl Recorder {
         // Find out whether backups have made the write run out of space. A write beyond the
         // program's `RLIMIT_FSIZE` is short for another reason, so it is not checked.
         let is_within_limit = plan.range.end <= write.size_limit;
-        if is_within_limit && let Err(failure) = self.check_write(&target, write, result) {
+        if is_within_limit && let Err(failure) = self.disk_space.check_write(&target, write, result)
+        {
             match failure.reaction(self.classify_progress(&target, write, &plan, result)) {
                 Reaction::ReturnResult => {}
                 Reaction::ReportError(error) => return Ok(Outcome::Return(error)),
@@ -227,7 +241,7 @@ impl Recorder {
 
         if !is_overwrite {
             let Stat { id, version, .. } = target.stat;
-            self.state().growing_files.on_extended(id, version.size);
+            self.log.state().growing_files.on_extended(id, version.size);
         }
 
         // An overwrite under an `fcntl` lock is a database transaction, and other processes may
@@ -236,23 +250,24 @@ impl Recorder {
         let is_remote_transaction =
             lock == Some(Lock::Range) && target.file_system != FileSystem::Local;
         if !is_remote_transaction {
-            self.try_grant_writes(target, plan.pattern, plan.range.start)?;
+            self.grants
+                .try_grant_writes(target, plan.pattern, plan.range.start)?;
         }
         Ok(Outcome::Return(result))
     }
 
     /// Returns whether `write` would put bytes that this process cannot see into the job's output
-    /// file `id`, while the output that the program repeats after a rollback must be dropped.
-    fn would_bypass_output_filter(&self, write: &Write, id: FileId) -> bool {
-        let is_output = self.root.output(id).is_some();
-        write.copies_from_descriptor && is_output && self.shared_logs.contains(id)
+    /// file `target`, while the output that the program repeats after a rollback must be dropped.
+    fn would_bypass_output_filter(&self, write: &Write, target: &Target<'_>) -> bool {
+        let is_output = target.output.is_some();
+        write.copies_from_descriptor && is_output && self.shared_logs.contains(target.stat.id)
     }
 
     /// Truncates `target` to its `old_size` before `write`, and records that change too.
     fn undo_append(&self, target: &mut Target<'_>, write: &Write, old_size: u64) -> Result<()> {
-        self.begin_change(target, ChangeKind::Undo, old_size)?;
+        target.begin_change(self.log, ChangeKind::Undo, old_size)?;
         write.file.set_len(old_size).context(INSPECT)?;
-        self.end_change(target);
+        target.end_change(self.log);
         Ok(())
     }
 
@@ -283,7 +298,7 @@ impl Recorder {
         // for a file without a node, which is not tracked.
         let is_private = target
             .node
-            .is_some_and(|node| !self.state().changes[node].sharing.is_contended);
+            .is_some_and(|node| !self.log.state().changes[node].sharing.is_contended);
         let has_foreign_bytes = new_size > old_size + result as u64;
         if is_private && !has_foreign_bytes {
             Progress::AppendedAlone
@@ -299,7 +314,7 @@ impl Recorder {
         let position = (&write.file).stream_position().unwrap_or(0);
         // Other processes also write to the job's redirected standard output or error. A plain
         // write at the end of such a file therefore counts as an append, even without `O_APPEND`.
-        let continues_output = self.root.output(target.stat.id).is_some()
+        let continues_output = target.output.is_some()
             && write.offset.is_none()
             && !requests_append(write, flags)
             && is_at_end(&write.file, position, size);
@@ -328,16 +343,16 @@ impl Recorder {
             return write.emulate(|bytes| self.append_filtered(&*caller, target, write, bytes));
         }
         let size = target.stat.version.size;
-        self.save_old_contents(target, plan.range.clone())?;
-        self.begin_change(target, ChangeKind::Write, size.max(plan.range.end))?;
+        self.old_contents.save(target, plan.range.clone())?;
+        target.begin_change(self.log, ChangeKind::Write, size.max(plan.range.end))?;
 
         // Note the changed bytes for the next checkpoint. A write beyond the end of the file also
         // adds the hole before it.
         let changed = plan.range.start.min(size)..plan.range.end;
         if plan.pattern == Pattern::Append {
-            self.state().on_appended(target.stat.id, changed);
+            self.log.state().on_appended(target.stat.id, changed);
         } else {
-            self.state().on_written(target.stat.id, changed);
+            self.log.state().on_written(target.stat.id, changed);
         }
 
         let result = if plan.method == Method::Emulate {
@@ -346,7 +361,7 @@ impl Recorder {
             // There is no result if the thread has died, and then no thread receives this value.
             caller.execute().unwrap_or(0)
         };
-        self.end_change(target);
+        target.end_change(self.log);
         Ok(result)
     }
 
@@ -375,16 +390,21 @@ impl Recorder {
             offset: size,
             bytes: new_bytes[..new_bytes.len().min(HEAD_BYTES)].to_vec(),
         };
-        self.begin_change(
-            target,
+        target.begin_change(
+            self.log,
             ChangeKind::Append(head),
             size + new_bytes.len() as u64,
         )?;
         let result = write_once(write, new_bytes);
-        if let Ok(count) = result {
-            self.record_completed_append(target, appended_range(write, size, count as u64));
+        let appended = result.as_ref().ok().map(|count| {
+            self.record_completed_append(target, appended_range(write, size, *count as u64))
+        });
+        target.end_change(self.log);
+        if let Some(output) = target.output
+            && let Some(Range { start, end }) = appended
+        {
+            output.on_appended(start, &new_bytes[..(end - start) as usize]);
         }
-        self.end_change(target);
 
         // Report all bytes as written, except for those that a short write has left out.
         Ok(result.map(|written| {
@@ -393,8 +413,9 @@ impl Recorder {
         }))
     }
 
-    /// Records where an append to `target` has landed. `target` still has its earlier size.
-    fn record_completed_append(&self, target: &Target<'_>, mut appended: Range<u64>) {
+    /// Records where an append to `target` has landed, and returns the part that the file system
+    /// has accepted. `target` still has its earlier size.
+    fn record_completed_append(&self, target: &Target<'_>, mut appended: Range<u64>) -> Range<u64> {
         let (id, old_size) = (target.stat.id, target.stat.version.size);
         // Reading the size flushes the bytes to a file server, which may reject them. The file
         // then shrinks again, and that must not count as a truncation by another process.
@@ -408,20 +429,10 @@ impl Recorder {
             // Another process has changed the size since it was read. Record that first, so
             // that only `appended` is attributed to the job.
             let version = target.stat.version.with_size(appended.start);
-            self.record_event(id, Event::Foreign(version));
+            self.log.record_event(id, Event::Foreign(version));
         }
-        self.record_own_append(id, appended);
-    }
-
-    /// Records that the job has appended `range` to file `id`.
-    pub(super) fn record_own_append(&self, id: FileId, range: Range<u64>) {
-        let change = Change {
-            kind: ChangeKind::Append(Head::default()),
-            size: range.end,
-            next_size: range.end,
-        };
-        self.record_event(id, Event::Changing(change));
-        self.state().on_appended(id, range);
+        self.log.record_own_append(id, appended.clone());
+        appended
     }
 }
 

@@ -11,10 +11,12 @@ use std::ops::Range;
 use rustc_hash::FxHashMap;
 use rustix::fs::OFlags;
 
-use super::Recorder;
+use super::change_log::ChangeLog;
+use super::needs_sync;
 use crate::access::open;
+use crate::inventory::ScratchSpace;
 use crate::nfs::FileSystem;
-use crate::{FileId, Stat, sys};
+use crate::{FileId, Host, Root, Stat, sys};
 
 /// Files are written in multiples of this size. The incomplete last chunk is left to the program,
 /// whose writes could otherwise have to wait for the disk.
@@ -52,11 +54,18 @@ impl GrowingFiles {
     }
 }
 
-impl Recorder {
-    /// Starts the writeback of the bytes by which the job has extended large files. This blocks
-    /// while the disk's queue is full. A write error is reported by the next checkpoint's sync.
-    pub fn write_behind(&self) {
-        let chunks = self.state().growing_files.take_chunks();
+/// Writes the [`GrowingFiles`] to disk before a checkpoint has to wait for them.
+pub(super) struct EarlyWriteback<'a> {
+    pub(super) root: &'a Root,
+    pub(super) host: &'a dyn Host,
+    pub(super) log: &'a ChangeLog,
+    pub(super) scratch_space: &'a ScratchSpace,
+}
+
+impl EarlyWriteback<'_> {
+    /// Starts the writeback of all complete chunks. Blocks while the disk's queue is full.
+    pub(super) fn start(&self) {
+        let chunks = self.log.state().growing_files.take_chunks();
         for (id, range) in chunks {
             if let Some(file) = self.open_if_worth_writing(id) {
                 sys::start_writeback(&file, range);
@@ -66,7 +75,7 @@ impl Recorder {
 
     /// Opens the file `id`, provided that an early writeback is likely to shorten a later sync.
     fn open_if_worth_writing(&self, id: FileId) -> Option<File> {
-        let state = self.state();
+        let state = self.log.state();
         let file_system = state.file_systems.get(&id.device).copied();
         let location = state.changes.location_of_file(id);
         drop(state);
@@ -75,7 +84,7 @@ impl Recorder {
         if file_system != Some(FileSystem::Local) {
             return None;
         }
-        if !self.needs_sync(file_system) {
+        if !needs_sync(self.host, file_system) {
             return None;
         }
         let location = location?;

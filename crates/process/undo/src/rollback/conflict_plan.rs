@@ -18,18 +18,18 @@ use std::fs::File;
 
 use rustix::fs::OFlags;
 
+use super::Context;
 use super::file_verdict::{Verdict, judge};
 use super::other_users::{Users, lock_out_others};
 use super::own_appends::AppendedFile;
 use super::scan::Scan;
-use super::{Context, missing_backup};
 use crate::access::open;
 use crate::backup::Source;
 use crate::inventory::Recovery;
 use crate::log::change_set::{Access, Author, Claim, NodeId, Place};
 use crate::log::record::Leftovers;
 use crate::shared_paths::SharedPaths;
-use crate::{Location, OnConflict, Result, Root, Stat};
+use crate::{Error, Location, OnConflict, Result, Root, Stat};
 
 /// The exceptions of a rollback. Everything that the plan does not mention is undone.
 #[derive(Debug, Default)]
@@ -177,8 +177,7 @@ impl Planner<'_> {
 
     /// Plans what happens to the contents of the object `id` at `location`, if it is a regular
     /// file. They stay if the path is exempt from the rollback, or if another process has created
-    /// the file. If the job has created or modified it, `plan_modified_file` decides. Fails if the
-    /// backups of its old contents are missing.
+    /// the file. If the job has created or modified it, `plan_modified_file` decides.
     fn plan_contents(&mut self, id: NodeId, location: &Location) -> Result<()> {
         let Self { context, scan, .. } = *self;
         let node = &scan.changes[id];
@@ -194,10 +193,30 @@ impl Planner<'_> {
         if !is_created_or_modified_by_job {
             return Ok(());
         }
-        if let Some(old_state) = &node.claim {
-            check_backups(context.root, old_state)?;
+        if let Some(old_state) = &node.claim
+            && !has_backups(context.root, old_state)
+        {
+            return self.plan_lost_contents(id, location);
         }
         self.plan_modified_file(id, location, &found.stat);
+        Ok(())
+    }
+
+    /// Reports a conflict for the file `id` at `location`, whose old contents are lost. The user
+    /// can continue with the file as it is. Fails if the user has demanded its rollback instead.
+    fn plan_lost_contents(&mut self, id: NodeId, location: &Location) -> Result<()> {
+        const PROBLEM: &str =
+            "the job has changed it, and its hidden backup was deleted or replaced";
+        if self.is_rollback_forced() {
+            let file = self.scan.name_for_user(id, location);
+            return Err(Error::Incompatible(format!(
+                "cannot roll back {}: {PROBLEM}; use '--on-conflict keep' to continue with the file \
+                 as it is",
+                self.context.root.describe(&file)
+            )));
+        }
+        self.plan_conflict(id, location, PROBLEM);
+        self.has_lost_object = true;
         Ok(())
     }
 
@@ -377,9 +396,9 @@ impl Planner<'_> {
     }
 }
 
-/// Checks that the backup files with the old contents of one file, which `claim` lists, exist and
-/// are long enough. Otherwise the rollback would fail halfway, after it has changed other files.
-fn check_backups(root: &Root, claim: &Claim) -> Result<()> {
+/// Returns whether the backup files with the old contents of one file, which `claim` lists, exist
+/// and are long enough. Otherwise the rollback would fail halfway, after changing other files.
+fn has_backups(root: &Root, claim: &Claim) -> bool {
     let mut required_sizes = BTreeMap::<_, u64>::new();
     for extent in claim.contents.extents() {
         let length = extent.len();
@@ -388,10 +407,7 @@ fn check_backups(root: &Root, claim: &Claim) -> Result<()> {
             *size = (*size).max(offset + length);
         }
     }
-    for (file, size) in required_sizes {
-        if !matches!(root.stat(&file), Ok(Some(stat)) if stat.version.size >= size) {
-            return Err(missing_backup(root, &file));
-        }
-    }
-    Ok(())
+    required_sizes
+        .into_iter()
+        .all(|(file, size)| matches!(root.stat(&file), Ok(Some(stat)) if stat.version.size >= size))
 }

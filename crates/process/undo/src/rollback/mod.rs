@@ -148,7 +148,10 @@ impl Files {
         files.check_reads_of_shared_logs(&snapshot.catalog)?;
 
         // Protect the files that can change or vanish without an intercepted call.
-        snapshot.catalog.retain_write_ahead_logs(&files.recorder)?;
+        snapshot
+            .catalog
+            .open_databases()
+            .retain_write_ahead_logs(&files.recorder)?;
         if is_job_start {
             // Staged files are those that the user has put into `TMPDIR` before the job's start.
             files.inventory.lock().add_staged(&files.recorder)?;

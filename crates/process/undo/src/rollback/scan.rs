@@ -414,7 +414,7 @@ impl Scan {
             // Skip an outdated temporary file that the job has left when it last ran on this host.
             // A later stage of the rollback deletes it.
             if let Some(stat) = stat(root, &location)?
-                && !catalog.is_outdated_copy(root, &location)
+                && !catalog.abandoned.is_outdated_copy(root, &location)
             {
                 self.add_entry(root, Place::new(directory, name), &location, stat)?;
             }

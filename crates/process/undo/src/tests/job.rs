@@ -185,7 +185,7 @@ impl Job {
         let journal = &self.recorder().journal;
         let lazy_since = journal.lease().and_then(|it| it.lazy_since);
         journal.renew_lease(lazy_since.or(Some(crate::stat::now())));
-        journal.require_sync();
+        journal.require_sync_before_next_change();
     }
 
     pub(super) fn call(&mut self, call: Call, rights: Rights) -> Result<()> {

@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use plurix_coherence::{Cache, Micros, Pages, PinId};
 
-use super::memory;
 use super::syscall_delegation::ACTION;
 use super::syscall_plan::Plan;
+use super::{HomeOptions, memory};
 use crate::arch::{Context, legacy_syscalls};
 use crate::distributed::IMMEDIATELY;
 use crate::distributed::layout::Layout;
@@ -126,10 +126,11 @@ impl Delegation {
         Some(buffer.map_or(0, |it| it.range.start))
     }
 
-    /// Returns whether this is a `write` whose `result` covers some, but not all, of its bytes.
+    /// Returns whether this is a `write` or `send` whose `result` covers only some of its bytes.
     pub(super) fn is_short_write(&self, result: i64) -> bool {
         let [_, _, length, ..] = self.call.registers.arguments();
-        self.number() == libc::SYS_write && (1..length as i64).contains(&result)
+        matches!(self.number(), libc::SYS_write | libc::SYS_sendto)
+            && (1..length as i64).contains(&result)
     }
 
     /// Changes this `write` into a call for the bytes after the first `written` ones.
@@ -152,12 +153,24 @@ impl Delegation {
 }
 
 /// The system calls in progress.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Calls {
     pub(super) by_tid: BTreeMap<Pid, Delegation>,
+    /// Set whenever a pin changes, so that the event loop runs again before it waits.
+    pub(super) has_work: bool,
+    /// Whether the callers of allocating calls are recorded for a profile.
+    pub(super) is_profiling: bool,
 }
 
 impl Calls {
+    pub(super) fn new(options: &HomeOptions) -> Self {
+        Self {
+            by_tid: BTreeMap::new(),
+            has_work: false,
+            is_profiling: options.is_profiling,
+        }
+    }
+
     /// Returns whether a change of the mappings has not reached all nodes yet.
     pub(super) fn is_updating(&self) -> bool {
         self.by_tid

@@ -17,31 +17,111 @@
 //! tracer of the job's processes, and `host` receives its notifications, such as warnings for the
 //! user. A *gather* moves all threads and pages back to the home.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
 
-use plurix_coherence::Futexes;
+use plurix_coherence::{Futexes, NodeId, Outcome, Waiter};
 
-use super::delegated_call::{Delegation, Stage};
-use super::signals::{Disposition, STOP_SIGNALS};
-use super::syscall_delegation::{ACTION, InterruptedCall};
-use super::{Home, NO_SIGNAL, Phase, StopReason, Thread};
+use super::peers::Peers;
+use super::placement::Placement;
+use super::signals::{self, Disposition, STOP_SIGNALS};
+use super::stop_requests::{StopReason, StopRequests};
+use super::syscall_delegation::ACTION;
+use super::thread::Thread;
+use super::{NO_SIGNAL, Phase};
 use crate::arch::{Context, stub};
-use crate::distributed::message::ToNode;
+use crate::distributed::message::{StoppedThread, ToNode};
+use crate::distributed::node::result_of;
+use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
-use crate::sys::Pid;
-use crate::sys::ptrace::{self, Stop};
-use crate::tracer::{Host, ProcessTree, RESERVED, TimedWait, ignore_gone};
+use crate::sys::{Pid, ptrace};
+use crate::tracer::{ProcessTree, RESERVED, TimedWait, Tracee, ignore_gone};
 
-/// The deputies whose `ptrace` events the home expects.
-#[derive(Debug, Default)]
+/// The deputies, and what the home knows about the distributed thread of each.
+#[derive(Debug)]
 pub(super) struct Deputies {
+    threads: BTreeMap<Pid, Thread>,
     /// Deputies that have been asked to stop.
-    pub(super) interrupted: BTreeSet<Pid>,
+    interrupted: BTreeSet<Pid>,
     /// New deputies that have stopped before their creator has reported them.
     newborn: BTreeSet<Pid>,
+    /// The futex waits that the stopped nodes have ended.
+    ended_waits: Vec<(Waiter, Outcome)>,
+    /// The default node of each thread. It outlives a distribution.
+    placement: Placement,
 }
 
 impl Deputies {
+    /// Creates an empty set. `team_size` is the expected number of threads, if it is known.
+    pub(super) fn new(team_size: Option<NonZero<usize>>) -> Self {
+        Self {
+            threads: BTreeMap::new(),
+            interrupted: BTreeSet::new(),
+            newborn: BTreeSet::new(),
+            ended_waits: Vec::new(),
+            placement: Placement::new(team_size),
+        }
+    }
+
+    /// Forgets everything about the current distribution, except for the threads' default nodes.
+    pub(super) fn clear(&mut self) {
+        self.threads.clear();
+        self.interrupted.clear();
+        self.newborn.clear();
+        self.ended_waits.clear();
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.threads.len()
+    }
+
+    pub(super) fn contains(&self, tid: Pid) -> bool {
+        self.threads.contains_key(&tid)
+    }
+
+    pub(super) fn tids(&self) -> impl Iterator<Item = Pid> {
+        self.threads.keys().copied()
+    }
+
+    /// Returns the state of the distributed thread `tid`.
+    pub(super) fn thread(&mut self, tid: Pid) -> Option<&mut Thread> {
+        self.threads.get_mut(&tid)
+    }
+
+    /// Returns the node that runs thread `tid` while that thread is not in an OpenMP team.
+    pub(super) fn default_node(&mut self, tid: Pid, node_count: usize) -> NodeId {
+        self.placement.place(tid, node_count)
+    }
+
+    /// Forgets the default nodes of the threads that have exited while they ran at home.
+    pub(super) fn forget_exited_threads(&mut self, tree: &ProcessTree) {
+        self.placement
+            .retain(|tid| tree.tasks.by_id.contains_key(&tid));
+    }
+
+    /// Notes that deputy `tid` is about to stop by itself, so that it is not interrupted.
+    pub(super) fn expect_stop(&mut self, tid: Pid) {
+        self.interrupted.insert(tid);
+    }
+
+    /// Notes a `ptrace` event of deputy `tid`. Any event answers a pending request to stop.
+    pub(super) fn on_event(&mut self, tid: Pid) {
+        self.interrupted.remove(&tid);
+    }
+
+    /// Notes that the new deputy `tid` has stopped before its creator has reported it.
+    pub(super) fn on_early_first_stop(&mut self, tid: Pid) {
+        self.newborn.insert(tid);
+    }
+
+    /// Waits for the first stop of the new deputy `tid`, unless that has been reported already.
+    pub(super) fn wait_for_first_stop(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
+        if !self.newborn.remove(&tid) {
+            tree.events.wait_for(tid)?;
+        }
+        Ok(())
+    }
+
     /// Returns whether deputy `tid` is stopped. If it is not, interrupts it once, and the caller
     /// tries again after the resulting `ptrace` event.
     pub(super) fn try_to_stop(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<bool> {
@@ -52,9 +132,18 @@ impl Deputies {
         }
         Ok(is_stopped)
     }
-}
 
-impl Home {
+    /// Interrupts the running deputies. Returns whether all have stopped.
+    pub(super) fn try_to_stop_all(&mut self, tree: &mut ProcessTree) -> Result<bool> {
+        let mut have_all_stopped = true;
+        for tid in Vec::from_iter(self.tids()) {
+            if !self.try_to_stop(tree, tid)? {
+                have_all_stopped = false;
+            }
+        }
+        Ok(have_all_stopped)
+    }
+
     /// Resumes the stopped deputy `tid` in the stub, where it sleeps until it gets a system call or
     /// a signal.
     pub(super) fn park(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
@@ -71,51 +160,13 @@ impl Home {
         tree.tasks.resume(tid, NO_SIGNAL)
     }
 
-    /// Handles a `ptrace` event of deputy `tid`. Events that need no special treatment go to the
-    /// ordinary tracer (`tree.handle`).
-    pub(super) fn on_deputy_event(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        tid: Pid,
-        stop: Stop,
-    ) -> Result<()> {
-        // Any event answers a pending request to stop.
-        self.deputies.interrupted.remove(&tid);
-        match stop {
-            Stop::Exited(_) | Stop::Killed(_) => {
-                tree.handle(host, tid, stop)?;
-                self.on_deputy_exit(tid, stop)
-            }
-            // A new thread has stopped before its creator has reported it. It stays stopped until
-            // `on_spawned` handles the creator's event.
-            _ if !self.threads.contains_key(&tid) => {
-                self.deputies.newborn.insert(tid);
-                Ok(())
-            }
-            // The deputy has executed `clone`. The ordinary tracer must register the thread too.
-            Stop::Spawned => {
-                self.on_spawned(tree, tid)?;
-                tree.handle(host, tid, stop)
-            }
-            Stop::Signal(_) => {
-                self.defer_signal(tid)?;
-                self.on_deputy_stopped(tree, tid)
-            }
-            Stop::Interrupted => self.on_deputy_stopped(tree, tid),
-            Stop::Seccomp => {
-                // The injected stub reports the end of a delegated call by making another call at
-                // `CALL_END`. Any other seccomp stop is one that the tracer handles for every
-                // thread.
-                let registers = ptrace::registers(tid).context(ACTION)?;
-                if registers.instruction_pointer() != RESERVED.start + stub::CALL_END {
-                    return tree.handle(host, tid, stop);
-                }
-                self.on_call_result(tree, tid, stub::call_result(&registers))?;
-                self.park(tree, tid)
-            }
-            _ => tree.handle(host, tid, stop),
-        }
+    /// Returns to the tracer its record of the timeout of thread `tid`'s interrupted call, if
+    /// `park` has saved one, so that the call continues with the remaining time.
+    pub(super) fn restore_timed_wait(&mut self, tree: &mut ProcessTree, tid: Pid) {
+        let thread = self.threads.get_mut(&tid);
+        let saved_wait = thread.and_then(|it| it.timed_wait.take());
+        let task = tree.tasks.get(tid);
+        task.timed_wait = task.timed_wait.or(saved_wait);
     }
 
     /// Handles a signal for which deputy `tid` has stopped. The deputy is only the stand-in at home
@@ -124,7 +175,12 @@ impl Home {
     /// Saves the signal, and requests that all threads stop and return their registers, after which
     /// it is delivered. A signal that the program ignores, or that is meant for the tracer's
     /// parent, is not saved.
-    fn defer_signal(&mut self, tid: Pid) -> Result<()> {
+    pub(super) fn defer_signal(
+        &mut self,
+        tid: Pid,
+        peers: &mut Peers,
+        stops: &mut StopRequests,
+    ) -> Result<()> {
         let info = ptrace::signal_info(tid).context(ACTION)?;
         if info.signal == libc::SIGCONT {
             self.discard_stop_signals();
@@ -141,8 +197,8 @@ impl Home {
 
         // The node executes futex calls itself. `Signaled` makes it hold the thread at the end of
         // such a call, so that the program does not continue before the handler has run.
-        self.peers.send(node, ToNode::Signaled(tid))?;
-        self.request_stop(StopReason::Signal);
+        peers.send(node, ToNode::Signaled(tid))?;
+        stops.add(StopReason::Signal);
         Ok(())
     }
 
@@ -155,81 +211,23 @@ impl Home {
         }
     }
 
-    /// Handles a deputy that an interrupt or a signal has stopped at an arbitrary point. Parks the
-    /// deputy, unless it has a system call to start or continue, or all deputies are being stopped
-    /// (`Phase::Pausing`).
-    ///
-    /// A deputy without a call is first used to free the pages that have moved to the nodes.
-    fn on_deputy_stopped(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
-        // Keep the stop from making a blocking system call fail with `EINTR`.
-        tree.hide_interruption(self.deputy(tid))?;
-        tree.tasks.get(tid).is_paused = true;
-
-        match self.calls.by_tid.get(&tid).map(Delegation::stage) {
-            Some(Stage::Executing { .. }) => {
-                let outcome = self.on_call_interrupted(tree, tid)?;
-                if outcome != InterruptedCall::Ended {
-                    return Ok(());
-                }
-            }
-            // The call is about to start, which requires that the deputy stays stopped.
-            Some(Stage::Waiting { .. }) => return Ok(()),
-            // The call waits for pages or for answers from the nodes, and not for the deputy.
-            Some(Stage::Pinning | Stage::Updating { .. }) => {}
-            None => self.free_evicted_pages_if_due(tree, tid)?,
-        }
-
-        // No call needs the deputy now.
-        if self.phase != Phase::Pausing {
-            self.park(tree, tid)?;
-        }
-        Ok(())
-    }
-
-    /// Uses the stopped, idle deputy `tid` to free the pages that have moved to the nodes.
-    fn free_evicted_pages_if_due(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
-        if self.should_free_pages() {
-            let mut batch = self.memory.take_madvise_calls(&self.cache);
-            tree.events.run(self.deputy(tid), &mut batch)?;
-        }
-        Ok(())
-    }
-
-    /// Handles a `clone` that the deputy `parent` has executed at home for a thread on a node. The
-    /// new kernel thread becomes a sleeping deputy too, and the program's new thread is started on
-    /// a node, with the registers that it inherits from the calling thread.
-    ///
-    /// Requests a gather if the program now has far more threads than the nodes have cores.
-    fn on_spawned(&mut self, tree: &mut ProcessTree, parent: Pid) -> Result<()> {
-        let tid = ptrace::child(parent).context(ACTION)?;
-
-        // Wait for the new thread's first stop, unless that has been reported already.
-        if !self.deputies.newborn.remove(&tid) {
-            tree.events.wait_for(tid)?;
-        }
-
-        let clone_call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
-        let context = clone_call.context_of_new_thread(tid)?;
-        self.add_thread(tid, context)?;
-
-        // One host is faster for so many threads, provided that it has room for all pages.
-        if self.is_oversubscribed(self.threads.len()) && self.fits_at_home() {
-            self.request_gather();
-        }
-        self.park(tree, tid)
-    }
-
     /// Places the new thread `tid` on a node, and starts it there with the registers in `context`.
-    fn add_thread(&mut self, tid: Pid, context: Context) -> Result<()> {
-        let node = self.placement.place(tid, self.peers.len());
+    pub(super) fn add_thread(
+        &mut self,
+        tid: Pid,
+        context: Context,
+        phase: Phase,
+        peers: &mut Peers,
+    ) -> Result<()> {
+        let node = self.placement.place(tid, peers.len());
         let mut thread = Thread::new(node);
-        if self.phase == Phase::Distributed {
+        if phase == Phase::Distributed {
             let start = ToNode::Start {
                 id: tid,
                 context: Box::new(context),
                 timeout: None,
             };
-            self.peers.send(node, start)?;
+            peers.send(node, start)?;
         } else {
             // All threads are returning their registers to the home, so this one's stay here.
             thread.context = Some(context);
@@ -238,37 +236,84 @@ impl Home {
         Ok(())
     }
 
-    /// Handles the end of a *deputy*, the stand-in at home for a thread that runs on a node.
-    ///
-    /// If the deputy has executed its thread's `exit` call, removes that thread from its node, and
-    /// wakes the threads that join it. Any other end means that the whole process has died, which
-    /// is reported as `Error::Gone`.
-    fn on_deputy_exit(&mut self, tid: Pid, stop: Stop) -> Result<()> {
-        // This address exists only if the deputy was executing `exit`.
-        let tid_address = self
-            .calls
-            .by_tid
-            .get(&tid)
-            .and_then(Delegation::cleared_tid_address);
-        let (Some(tid_address), Stop::Exited(_)) = (tid_address, stop) else {
-            return Err(Error::Gone);
+    /// Sends the registers (`context`) of the paused thread `tid` to `node`, which runs the thread
+    /// from now on. The original thread is *parked*: it sleeps until it must execute a system call.
+    pub(super) fn start_thread(
+        &mut self,
+        tree: &mut ProcessTree,
+        tid: Pid,
+        context: Context,
+        node: NodeId,
+        peers: &mut Peers,
+    ) -> Result<()> {
+        // A thread that has run on a node before keeps its state, but may change its node.
+        let thread = self.threads.entry(tid).or_insert(Thread::new(node));
+        thread.node = node;
+
+        // The rest of the timeout, if the thread was stopped in a timed futex wait.
+        let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
+        let start = ToNode::Start {
+            id: tid,
+            context: Box::new(context),
+            timeout,
         };
-        self.remove_call(tid);
-        self.placement.remove(tid);
-        let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
-        self.peers.send(thread.node, ToNode::Exit(tid))?;
-        self.wake_joining_threads(tid_address)
+        peers.send(node, start)?;
+        self.park(tree, tid)
     }
 
-    /// Wakes the threads that wait for the word at `tid_address`, which the kernel has cleared at a
-    /// thread's exit (`CLONE_CHILD_CLEARTID`). The kernel's own wake-up does not reach the nodes.
+    /// Removes thread `tid`, which has exited, from its node, and wakes the threads that join it.
+    /// Those wait for the word at `tid_address`.
+    pub(super) fn remove_thread(
+        &mut self,
+        tid: Pid,
+        tid_address: u64,
+        peers: &mut Peers,
+    ) -> Result<()> {
+        self.placement.remove(tid);
+        let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
+        peers.send(thread.node, ToNode::Exit(tid))?;
+        wake_joining_threads(tid_address, peers)
+    }
+
+    /// Stores a node's answer to [`ToNode::Stop`]: the registers of its `threads`, and the futex
+    /// waits that it has ended, whose wake-ups may still be in transit.
+    pub(super) fn on_node_stopped(
+        &mut self,
+        threads: Vec<StoppedThread>,
+        ended_waits: Vec<(Waiter, Outcome)>,
+    ) {
+        self.ended_waits.extend(ended_waits);
+        for stopped in threads {
+            if let Some(thread) = self.threads.get_mut(&stopped.id) {
+                thread.on_stopped(stopped);
+            }
+        }
+    }
+
+    /// Gives the stopped threads the results of the futex waits that other nodes have ended.
     ///
-    /// A waiter that is stopped first loses nothing, because it repeats its wait, and finds the
-    /// word changed.
-    fn wake_joining_threads(&mut self, tid_address: u64) -> Result<()> {
-        let node_count = self.peers.ids().end;
-        let manager = Futexes::manager(tid_address, node_count);
-        self.peers.send(manager, ToNode::WakeAll(tid_address))
+    /// A wake-up may still have been in transit when the waiter's node stopped, and would then be
+    /// lost. The waking node has therefore also reported it here, in `ended_waits`.
+    pub(super) fn complete_ended_waits(&mut self) {
+        for (waiter, outcome) in std::mem::take(&mut self.ended_waits) {
+            // A thread that is no longer in this wait has received the wake-up.
+            if let Some(thread) = self.threads.get_mut(&waiter.thread)
+                && thread.waiter == Some(waiter)
+            {
+                thread.result = Some(result_of(outcome));
+            }
+        }
+    }
+
+    /// Hands the paused threads of process `pid` back to the ordinary tracer. Restores what was
+    /// held back for each: the state of its call with a timeout, and its pending signals.
+    pub(super) fn release_all(&mut self, tree: &mut ProcessTree, pid: Pid) -> Result<()> {
+        for (tid, thread) in std::mem::take(&mut self.threads) {
+            let task = tree.tasks.get(tid);
+            task.timed_wait = task.timed_wait.or(thread.timed_wait);
+            signals::queue(tree, Tracee { tid, pid }, &thread.signals)?;
+        }
+        Ok(())
     }
 }
 
@@ -280,4 +325,15 @@ fn set_aside_timed_wait(record: &mut Option<TimedWait>, thread: &mut Thread) {
     {
         thread.timed_wait = Some(timed_wait);
     }
+}
+
+/// Wakes the threads that wait for the word at `tid_address`, which the kernel has cleared at a
+/// thread's exit (`CLONE_CHILD_CLEARTID`). The kernel's own wake-up does not reach the nodes.
+///
+/// A waiter that is stopped first loses nothing, because it repeats its wait, and finds the
+/// word changed.
+fn wake_joining_threads(tid_address: u64, peers: &mut Peers) -> Result<()> {
+    let node_count = peers.ids().end;
+    let manager = Futexes::manager(tid_address, node_count);
+    peers.send(manager, ToNode::WakeAll(tid_address))
 }

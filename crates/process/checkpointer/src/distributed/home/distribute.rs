@@ -1,4 +1,5 @@
-//! Moves the threads from the home to the nodes.
+//! Moves the threads from the home to the nodes. After a [large restore](super::large_restore), the
+//! nodes first load the pages.
 //!
 //! The *home* is the host of the original process. It coordinates the *nodes*, which run the
 //! threads, and is itself node 0. A *deputy* is a thread of the original process. It executes the
@@ -6,23 +7,29 @@
 //! processes, and `host` receives its notifications, such as warnings for the user. A `Batch` is a
 //! list of system calls that the tracer makes a stopped thread execute.
 
-use plurix_coherence::{Cache, MEMORY, Micros, NodeId};
+use std::ops::Range;
 
+use plurix_coherence::{Cache, MEMORY, Micros, NodeId, Pages};
+
+use super::large_restore::{DelegatingSource, LoadPlan, Unloaded};
 use super::memory::{self, Memory};
 use super::placement::place_team;
-use super::{Home, Phase, Thread};
+use super::speedup::Bottleneck;
+use super::{Home, Phase};
+use crate::RangeSet;
 use crate::arch::{Context, Registers, thread_abi};
 use crate::distributed::layout::Layout;
-use crate::distributed::message::ToNode;
+use crate::distributed::node::{RESERVE_BYTES, too_small};
 use crate::distributed::openmp::Team;
-use crate::distributed::{IMMEDIATELY, REPORT_PERIOD_MIN, now};
+use crate::distributed::{HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Vdso;
+use crate::memory::Shifted;
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::abi::{Time, TimerSetting};
 use crate::sys::ptrace::{self, ERESTARTNOINTR};
-use crate::tracer::{Batch, Host, ProcessTree, Tracee};
+use crate::tracer::{Batch, Host, ProcessTree, Tracee, short_transfer};
 
 /// Interval between checks whether an obstacle to distribution has gone.
 const OBSTACLE_PERIOD: Micros = 500_000;
@@ -36,7 +43,7 @@ const ACTION: &str = "move a thread";
 
 /// The outcome of [`Home::prepare_nodes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Preparation {
+enum Preparation {
     /// The job is paused, and the nodes can run its threads.
     Ready,
     /// The home is the only node left. The job has not been paused.
@@ -61,11 +68,18 @@ impl Home {
         // A shortage of memory on this host affects which process moves, and when.
         self.schedule.measure_memory();
         let Some(pid) = self.schedule.candidate(tree) else {
+            self.speedup
+                .set_bottleneck(now(), Some(Bottleneck::OneThread));
             return Ok(());
         };
 
-        self.schedule
+        let is_delayed = self
+            .schedule
             .extend_stay_if_too_short(tree, pid, &self.options);
+        if is_delayed {
+            self.speedup
+                .set_bottleneck(now(), Some(Bottleneck::InitialDelay));
+        }
         if now() < self.schedule.stay_until {
             // The threads share this host's cores for now, so patch their spin loops to yield.
             let home_cpus = self.peers.home().cpus.count();
@@ -89,10 +103,16 @@ impl Home {
         match preparation {
             // `self.resume` starts the threads on the nodes, whereas `tree.resume` does so here.
             Ok(Preparation::Ready) => self.resume(tree),
-            Ok(Preparation::NoRemoteNode) => Ok(()),
+            Ok(Preparation::NoRemoteNode) => {
+                self.speedup
+                    .set_bottleneck(now(), Some(Bottleneck::NoOtherStation));
+                Ok(())
+            }
             Err(Error::Unsupported(reason)) => {
                 let text = format!("the program runs on one station while it {reason}");
                 self.warn(host, text);
+                self.speedup
+                    .set_bottleneck(now(), Some(Bottleneck::Action(reason)));
                 self.schedule.stay_until = now() + OBSTACLE_PERIOD;
                 tree.resume()
             }
@@ -118,7 +138,7 @@ impl Home {
     /// its CPUs, the program's vDSO and the program's mappings. `resume` then starts the threads.
     ///
     /// Fails with `Error::Unsupported` if the process cannot be distributed in its present state.
-    pub(super) fn prepare_nodes(
+    fn prepare_nodes(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
@@ -134,7 +154,7 @@ impl Home {
         // second inspection is reliable, because the process can no longer change then.
         inspect_process(tree, pid)?;
         tree.pause_locally(host)?;
-        let (layout, vdso) = inspect_process(tree, pid)?;
+        let vdso = inspect_process(tree, pid)?;
         check_paused_threads(tree, pid)?;
 
         let mut vdso_code = vec![0; (vdso.range.end - vdso.range.start) as usize];
@@ -143,12 +163,13 @@ impl Home {
             .context(ACTION)?;
 
         // The nodes start without mappings, so all of the program's count as changes.
-        let regions = Layout::default().changes(&layout);
-        self.memory = Memory::new(pid, layout, vdso.range.clone());
+        self.memory = Memory::new(pid, vdso.range.clone())?;
+        let regions = Layout::default().changes(&self.memory.layout);
 
         // The process's own memory joins the coherence protocol, as the first owner of all pages.
         self.cache = Cache::new(MEMORY, self.options.invalidation);
         self.enter(Phase::Paused);
+        self.schedule.on_distributed();
 
         // Set up the nodes. They report their measurements at the highest rate at first, so that a
         // slowdown is noticed early.
@@ -157,6 +178,82 @@ impl Home {
             .set_report_period(&mut self.peers, REPORT_PERIOD_MIN)?;
         self.peers.broadcast_layout(regions)?;
         Ok(Preparation::Ready)
+    }
+
+    /// Completes the restore of a process that is too large for this host, and resumes the job.
+    ///
+    /// The `unloaded` pages are divided into chunks, each of which goes to the node with the most
+    /// free memory. All nodes read their chunks from the checkpoint `source` concurrently.
+    pub(crate) fn load_on_nodes(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        source: &mut dyn DelegatingSource,
+        unloaded: Unloaded,
+    ) -> Result<()> {
+        // Set up the nodes for this process, without starting its threads.
+        if self.prepare_nodes(tree, host, unloaded.pid)? == Preparation::NoRemoteNode {
+            return Err(too_small());
+        }
+
+        // The nodes accept pages, and report their free memory, only during a round, in which they
+        // normally run threads.
+        self.peers.announce_round_without_threads()?;
+        let free_bytes = self.wait_for_free_bytes(tree, host)?;
+        let mut plan = LoadPlan::new(&unloaded, free_bytes)?;
+        while !plan.is_complete() {
+            plan.order_loads(source, &mut self.peers)?;
+            match plan.take_home_chunk() {
+                Some(chunk) => {
+                    // The orders must be on their way before this thread blocks.
+                    self.peers.flush()?;
+                    let main = Tracee::main(unloaded.pid);
+                    let write = |range: Range<u64>, bytes: &[u8]| main.write(range.start, bytes);
+                    crate::memory::load(&mut Shifted(source, unloaded.base), &chunk, write)?;
+                    self.transfer(tree, host, &chunk, HOME_NODE)?;
+                }
+                None => self.serve_until(tree, host, |home| !home.load_reports.is_empty())?,
+            }
+            for (node, report) in std::mem::take(&mut self.load_reports) {
+                source.on_loaded(&report)?;
+                let chunk = plan.take_loaded_chunk(node);
+                self.transfer(tree, host, &chunk, node)?;
+            }
+        }
+        self.resume(tree)
+    }
+
+    /// Makes `node` the owner of the pages in `chunk`, and frees them in the process. Unless that
+    /// is the home's own node, the pages are untouched here, and the node
+    /// [has their contents](crate::distributed::loaded_pages).
+    fn transfer(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        chunk: &RangeSet,
+        node: NodeId,
+    ) -> Result<()> {
+        for pages in chunk.iter().flat_map(Pages::covering) {
+            self.cache.give_away(pages, node);
+        }
+        self.serve_until(tree, host, |home| home.cache.is_idle())?;
+        let mut calls = self.memory.take_madvise_calls(&self.cache);
+        tree.events.run(Tracee::main(self.memory.pid), &mut calls)
+    }
+
+    /// Waits until every node has reported its memory, and returns how many bytes each can accept.
+    fn wait_for_free_bytes(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<Vec<u64>> {
+        self.serve_until(tree, host, |home| {
+            home.peers.iter().all(|it| it.report.available > 0)
+        })?;
+        let available = self.peers.iter().map(|it| it.report.available);
+        Ok(Vec::from_iter(
+            available.map(|it| it.saturating_sub(RESERVE_BYTES)),
+        ))
     }
 
     /// Starts the [paused](Phase::Paused) threads on their nodes, and resumes the other processes.
@@ -177,9 +274,7 @@ impl Home {
         // The program's OpenMP threads (its *team*), which is empty if it has none.
         let mut team = Team::read(self.memory.pid);
 
-        // `placement` remembers a default node for each thread. Forget those that have exited.
-        let still_exists = |tid: Pid| tree.tasks.by_id.contains_key(&tid);
-        self.placement.retain(still_exists);
+        self.deputies.forget_exited_threads(tree);
 
         self.enter(Phase::Distributed);
         self.stops.needs_new_placement = false;
@@ -195,15 +290,20 @@ impl Home {
         self.peers.announce_round(&team, &team_nodes)?;
         self.monitor.start_measuring_round(&self.peers, &members);
 
-        for (tid, context) in contexts {
+        for (tid, mut context) in contexts {
             // Every thread gets a default node, which applies while it is not in the team.
-            let default_node = self.placement.place(tid, self.peers.len());
+            let default_node = self.deputies.default_node(tid, self.peers.len());
             let node = match members.iter().position(|member| *member == tid) {
                 Some(PRIMARY_THREAD_NUMBER) => self.primary.node,
                 Some(number) => team_nodes[number],
                 None => default_node,
             };
-            self.start_thread(tree, tid, context, node)?;
+
+            // An interrupted system call must be restartable without this kernel's state.
+            tree.tasks.get(tid).resolve_restart(&mut context.registers);
+            restart_futex_wait(&mut context.registers);
+            self.deputies
+                .start_thread(tree, tid, context, node, &mut self.peers)?;
         }
         Ok(())
     }
@@ -214,45 +314,17 @@ impl Home {
         let wanted_node = self.primary.node;
         self.primary.node = team.place_primary(wanted_node);
     }
-
-    /// Sends the registers (`context`) of the paused thread `tid` to `node`, which runs the thread
-    /// from now on. The original thread is *parked*: it sleeps until it must execute a system call.
-    fn start_thread(
-        &mut self,
-        tree: &mut ProcessTree,
-        tid: Pid,
-        mut context: Context,
-        node: NodeId,
-    ) -> Result<()> {
-        // An interrupted system call must be restartable without this kernel's state.
-        tree.tasks.get(tid).resolve_restart(&mut context.registers);
-        restart_futex_wait(&mut context.registers);
-
-        // A thread that has run on a node before keeps its state, but may change its node.
-        let thread = self.threads.entry(tid).or_insert(Thread::new(node));
-        thread.node = node;
-
-        // The rest of the timeout, if the thread was stopped in a timed futex wait.
-        let timeout = thread.deadline.map(|it| it.saturating_sub(now()));
-        let start = ToNode::Start {
-            id: tid,
-            context: Box::new(context),
-            timeout,
-        };
-        self.peers.send(node, start)?;
-        self.park(tree, tid)
-    }
 }
 
 fn unsupported(reason: &str) -> Error {
     Error::Unsupported(reason.to_owned())
 }
 
-/// Checks that the threads of process `pid` can run on other hosts, and returns what those hosts
-/// must mirror: its mappings and its vDSO.
+/// Checks that the threads of process `pid` can run on other hosts, and returns its vDSO, which
+/// those hosts must mirror.
 ///
 /// Fails with `Error::Unsupported` if they cannot. The reason is phrased to follow "the program".
-fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
+fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<Vdso> {
     // State that prevents a checkpoint, such as the program's own seccomp filter, also prevents
     // distribution.
     tree.check_obstacles()?;
@@ -272,21 +344,23 @@ fn inspect_process(tree: &mut ProcessTree, pid: Pid) -> Result<(Layout, Vdso)> {
     if process.executable.has_main_exited {
         return Err(unsupported("has no main thread"));
     }
-    let vdso = process.executable.vdso.clone();
-    Ok((Layout::read(pid, &vdso.range)?, vdso))
+    Ok(process.executable.vdso.clone())
 }
 
 /// Fails with `Error::Unsupported` if the threads of process `pid` cannot move to other hosts, for
-/// a reason that is visible only while the process is paused: a timer that counts CPU time, or
-/// register state that cannot migrate.
+/// a reason that is visible only while the process is paused: a timer that counts CPU time,
+/// register state that cannot migrate, or a call that would return a short count.
 fn check_paused_threads(tree: &mut ProcessTree, pid: Pid) -> Result<()> {
     let contexts = read_contexts(tree, pid)?;
     if has_cpu_timer(tree, pid)? {
         return Err(unsupported("has a timer for CPU time"));
     }
-    for (_, context) in &contexts {
+    for &(tid, ref context) in &contexts {
         if let Some(reason) = thread_abi::migration_obstacle(context) {
             return Err(unsupported(reason));
+        }
+        if short_transfer::is_unfinished(Tracee { tid, pid }, context.registers) {
+            return Err(unsupported("waits to complete a partial read or write"));
         }
     }
     Ok(())

@@ -12,6 +12,7 @@
 
 use plurix_coherence::Micros;
 
+use super::speedup::{Bottleneck, SPEEDUP_MIN};
 use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN};
 
 /// The loss that is always tolerated, and the cost of moving a cached page there and back.
@@ -31,6 +32,8 @@ const GAIN_MAX: f64 = 5_000_000.0;
 const THRASHING_SLOWDOWN: f64 = 4.0;
 /// The loss that uninterrupted thrashing may add to the cost of moving, despite any earlier gain.
 const THRASHING_MAX: f64 = 1_000_000.0;
+/// Communication is a bottleneck only if it takes at least this share of a window.
+const COMMUNICATION_SHARE_MIN: f64 = 0.1;
 /// Bounds of the ratio between the stay at home and the time that the last attempt has lost.
 const STAY_FACTOR_MIN: Micros = 64;
 const STAY_FACTOR_MAX: Micros = 256;
@@ -42,6 +45,8 @@ pub(super) struct Totals {
     pub(super) computing: Micros,
     /// Time waiting for pages, and for messages that end a futex call.
     pub(super) communicating: Micros,
+    /// The part of that time for pages.
+    pub(super) faulting: Micros,
     /// The part of that time for pages that a node receives for the first time.
     pub(super) cold_miss_time: Micros,
     pub(super) pushed_pages: u64,
@@ -57,8 +62,12 @@ pub(super) enum Verdict {
 }
 
 /// How one window compares with running at home.
-struct Estimate {
+pub(super) struct Estimate {
     /// The time that distribution has saved, in microseconds. A loss is negative.
+    pub(super) saved: f64,
+    /// The main cause, if distribution has saved little or nothing.
+    pub(super) bottleneck: Option<Bottleneck>,
+    /// Like `saved`, but without the losses that will not recur.
     gain: f64,
     is_thrashing: bool,
 }
@@ -69,6 +78,7 @@ impl Totals {
         Self {
             computing: self.computing - earlier.computing,
             communicating: self.communicating - earlier.communicating,
+            faulting: self.faulting - earlier.faulting,
             cold_miss_time: self.cold_miss_time - earlier.cold_miss_time,
             pushed_pages: self.pushed_pages - earlier.pushed_pages,
         }
@@ -96,15 +106,28 @@ impl Totals {
         // A loss is at most the time of the communication, because the rest is idle time, which the
         // home would have as well.
         let loss_max = communicating + pushing;
-        let mut gain = (time_at_home - elapsed).max(-loss_max);
+        let saved = (time_at_home - elapsed).max(-loss_max);
+
+        let bottleneck = if time_at_home >= SPEEDUP_MIN * elapsed {
+            None
+        } else if loss_max < COMMUNICATION_SHARE_MIN * elapsed {
+            Some(Bottleneck::FewBusyThreads)
+        } else if self.faulting as f64 + pushing >= loss_max / 2.0 {
+            Some(Bottleneck::PageTransfers)
+        } else {
+            Some(Bottleneck::Synchronization)
+        };
 
         // Fetching pages for the first time is a one-off cost, so it excuses that much of a loss.
+        let mut gain = saved;
         if gain < 0.0 {
             gain = (gain + self.cold_miss_time as f64).min(0.0);
         }
 
         let is_much_slower = THRASHING_SLOWDOWN * computing / parallelism < elapsed;
         Estimate {
+            saved,
+            bottleneck,
             gain,
             is_thrashing: is_much_slower && gain < 0.0,
         }
@@ -143,6 +166,13 @@ impl Balance {
     /// Returns when the current window has started.
     pub(super) fn window_start(&self) -> Micros {
         self.window_start
+    }
+
+    /// Compares the current window, up to `now`, with running on the home host's `cpus` cores.
+    /// `totals` has the threads' times so far.
+    pub(super) fn estimate_window(&self, now: Micros, totals: Totals, cpus: f64) -> Estimate {
+        let window = totals.since(self.totals_at_window_start);
+        window.estimate(now - self.window_start, cpus)
     }
 
     /// Returns how many microseconds distribution may lose: `LOSS_MIN` plus the cost of moving
@@ -190,10 +220,9 @@ impl Balance {
         cpus: f64,
         pages: u64,
     ) -> Verdict {
-        let window = totals.since(self.totals_at_window_start);
-        let estimate = window.estimate(now - self.window_start, cpus);
+        let estimate = self.estimate_window(now, totals, cpus);
+        self.computing_time += totals.since(self.totals_at_window_start).computing;
         self.start_window(now, totals);
-        self.computing_time += window.computing;
         self.peak_pages = self.peak_pages.max(pages);
         self.add_estimate(estimate);
 
@@ -221,7 +250,12 @@ impl Balance {
     /// Adds one measurement window's `gain`, which is negative for a loss, to `total_gain`. Also
     /// tracks the peak of that sum, and the time lost to *thrashing*, during which the home alone
     /// would have been several times faster.
-    fn add_estimate(&mut self, Estimate { gain, is_thrashing }: Estimate) {
+    fn add_estimate(
+        &mut self,
+        Estimate {
+            gain, is_thrashing, ..
+        }: Estimate,
+    ) {
         // The sum is capped, so that an early gain cannot excuse losses forever.
         self.total_gain = (self.total_gain + gain).min(GAIN_MAX);
         self.peak_gain = self.peak_gain.max(self.total_gain);
@@ -300,6 +334,7 @@ mod tests {
             let totals = Totals {
                 computing: 0,
                 communicating,
+                faulting: communicating,
                 cold_miss_time,
                 pushed_pages,
             };
@@ -308,6 +343,25 @@ mod tests {
         };
         assert!(!gathers(0, 0, 0) && !gathers(900_000, 900_000, 0));
         assert!(gathers(0, 900_000, 0) && gathers(0, 0, 10_000));
+    }
+
+    #[test]
+    fn a_window_without_a_gain_names_its_bottleneck() {
+        let cases = [
+            (1900, 100, 100, None),
+            (1000, 50, 50, Some(Bottleneck::FewBusyThreads)),
+            (800, 1200, 900, Some(Bottleneck::PageTransfers)),
+            (800, 1200, 300, Some(Bottleneck::Synchronization)),
+        ];
+        for (computing, communicating, faulting, expected) in cases {
+            let totals = Totals {
+                computing,
+                communicating,
+                faulting,
+                ..Totals::default()
+            };
+            assert_eq!(totals.estimate(1000, 1.0).bottleneck, expected);
+        }
     }
 
     #[test]

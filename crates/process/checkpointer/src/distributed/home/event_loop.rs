@@ -11,22 +11,25 @@
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use plurix_coherence::{MEMORY, Micros, NodeId, NodeState, Outcome, Waiter};
+use plurix_coherence::{MEMORY, Micros, NodeId, NodeState};
 use rustix::event::{PollFd, PollFlags};
 
 use super::delegated_call::Delegation;
+use super::monitor::add_cpu_times;
+use super::syscall_delegation::ACTION;
 use super::{Home, Phase, StopReason};
-use crate::distributed::message::{Body, Envelope, SerialCost, StoppedThread, ToHome, ToNode};
+use crate::arch::stub;
+use crate::distributed::message::{Body, Envelope, SerialCost, ToHome, ToNode};
 use crate::distributed::node::Node;
 use crate::distributed::{
     HOME_NODE, IMMEDIATELY, REPORT_PERIOD_MIN, Readiness, earliest, now, send_budget, wait,
 };
-use crate::error::{Error, Result};
+use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::abi::SignalInfo;
-use crate::sys::ptrace::Stop;
-use crate::tracer::{Host, ProcessTree, ignore_gone};
+use crate::sys::ptrace::{self, Stop};
+use crate::tracer::{Host, ProcessTree, RESERVED, ignore_gone};
 
 /// What the event loop has found ready in one poll.
 struct Ready {
@@ -253,7 +256,8 @@ impl Home {
     ) -> Result<(Option<Micros>, usize)> {
         loop {
             // A step that creates further work sets one of these flags again.
-            self.has_work = false;
+            self.calls.has_work = false;
+            self.stops.has_new_reason = false;
             self.peers.has_new_inbox = false;
 
             // Deferred events have arrived while the tracer was waiting for one particular thread.
@@ -266,7 +270,10 @@ impl Home {
             let budget = send_budget(self.peers.connections());
             let deadline = self.advance(tree, budget)?;
 
-            let has_more = self.has_work || self.peers.has_new_inbox || tree.events.has_deferred();
+            let has_more = self.calls.has_work
+                || self.stops.has_new_reason
+                || self.peers.has_new_inbox
+                || tree.events.has_deferred();
             if !has_more {
                 return Ok((deadline, budget));
             }
@@ -294,7 +301,8 @@ impl Home {
             self.on_message(tree, HOME_NODE, message)?;
         }
         deadline = earliest(deadline, self.advance_memory(send_budget)?);
-        deadline = earliest(deadline, self.advance_calls(tree)?);
+        let (calls, mut parts) = self.calls_and_parts();
+        deadline = earliest(deadline, calls.advance_calls(&mut parts, tree)?);
 
         // During a checkpoint, a thread's write can wait for room in node 0's copy-on-write buffer.
         // Such a thread cannot stop, so while the threads are being stopped, drain that buffer by
@@ -343,12 +351,80 @@ impl Home {
         };
         if self.node.as_ref().is_some_and(|it| it.owns(tid)) {
             self.with_home_node(|node| node.on_event(&tree.events, tid, stop))
-        } else if self.threads.contains_key(&tid) || is_new_deputy() {
+        } else if self.deputies.contains(tid) || is_new_deputy() {
             self.on_deputy_event(tree, host, tid, stop)
         } else {
             // Another process may exit at any time, which must not end the distribution.
             ignore_gone(tree.handle(host, tid, stop))
         }
+    }
+
+    /// Handles a `ptrace` event of deputy `tid`. Events that need no special treatment go to the
+    /// ordinary tracer (`tree.handle`).
+    fn on_deputy_event(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tid: Pid,
+        stop: Stop,
+    ) -> Result<()> {
+        self.deputies.on_event(tid);
+        let (calls, mut parts) = self.calls_and_parts();
+        match stop {
+            Stop::Exited(_) | Stop::Killed(_) => {
+                tree.handle(host, tid, stop)?;
+                calls.on_deputy_exit(&mut parts, tid, stop)
+            }
+            // A new thread has stopped before its creator has reported it. It stays stopped until
+            // `on_spawned` handles the creator's event.
+            _ if !parts.deputies.contains(tid) => {
+                parts.deputies.on_early_first_stop(tid);
+                Ok(())
+            }
+            // The deputy has executed `clone`. The ordinary tracer must register the thread too.
+            Stop::Spawned => {
+                self.on_spawned(tree, tid)?;
+                tree.handle(host, tid, stop)
+            }
+            Stop::Signal(_) => {
+                parts.deputies.defer_signal(tid, parts.peers, parts.stops)?;
+                calls.on_deputy_stopped(&mut parts, tree, tid)
+            }
+            Stop::Interrupted => calls.on_deputy_stopped(&mut parts, tree, tid),
+            Stop::Seccomp => {
+                // The injected stub reports the end of a delegated call by making another call at
+                // `CALL_END`. Any other seccomp stop is one that the tracer handles for every
+                // thread.
+                let registers = ptrace::registers(tid).context(ACTION)?;
+                if registers.instruction_pointer() != RESERVED.start + stub::CALL_END {
+                    return tree.handle(host, tid, stop);
+                }
+                calls.on_call_result(&mut parts, tree, tid, stub::call_result(&registers))?;
+                parts.deputies.park(tree, tid)
+            }
+            _ => tree.handle(host, tid, stop),
+        }
+    }
+
+    /// Handles a `clone` that the deputy `parent` has executed at home for a thread on a node. The
+    /// new kernel thread becomes a sleeping deputy too, and the program's new thread is started on
+    /// a node, with the registers that it inherits from the calling thread.
+    ///
+    /// Requests a gather if the program now has far more threads than the nodes have cores.
+    fn on_spawned(&mut self, tree: &mut ProcessTree, parent: Pid) -> Result<()> {
+        let tid = ptrace::child(parent).context(ACTION)?;
+        self.deputies.wait_for_first_stop(tree, tid)?;
+
+        let clone_call = self.calls.by_tid.get(&parent).ok_or(Error::Gone)?;
+        let context = clone_call.context_of_new_thread(tid)?;
+        self.deputies
+            .add_thread(tid, context, self.phase, &mut self.peers)?;
+
+        // One host is faster for so many threads, provided that it has room for all pages.
+        if self.is_oversubscribed(self.deputies.count()) && self.fits_at_home() {
+            self.stops.request_gather();
+        }
+        self.deputies.park(tree, tid)
     }
 
     /// Handles a message that `node` has sent to the home, which coordinates the nodes. Most
@@ -369,7 +445,7 @@ impl Home {
             ToHome::SerialCost(cost) => self.on_serial_cost(node, cost)?,
             // For a checkpoint, the nodes list the pages that they own. Node 0 then sends its part
             // of the snapshot (`Saved`), and the others report on their uploads (`Uploaded`).
-            ToHome::Owned(owned) => _ = self.snapshot.owners.insert(node, owned),
+            ToHome::Owned(owned) => self.snapshot.on_owned(node, owned),
             ToHome::Saved(number, pages) => self.snapshot.on_saved(number, pages),
             ToHome::Uploaded {
                 snapshot,
@@ -384,7 +460,7 @@ impl Home {
             ToHome::Loaded(report) => self.load_reports.push((node, report)),
             ToHome::Mapped => self.peers.on_mapped(),
             ToHome::Call(tid, call) => self.on_delegated_call(tid, Delegation::new(*call)),
-            ToHome::Gather(action) => self.request_gather_for_action(action),
+            ToHome::Gather(action) => self.stops.request_gather_for_action(action),
             ToHome::Fault(tid, info) => self.on_fault_signal(tid, info),
             ToHome::Stopped {
                 threads,
@@ -392,9 +468,18 @@ impl Home {
                 ended_waits,
             } => {
                 peer.team = team;
-                self.on_node_stopped(threads, ended_waits);
+                self.deputies.on_node_stopped(threads, ended_waits);
+                self.peers.on_answer();
             }
-            ToHome::Report(report) => self.on_report(tree, node, *report)?,
+            ToHome::Report(mut report) => {
+                add_cpu_times(tree, self.memory.pid, std::mem::take(&mut report.times));
+                peer.report = *report;
+                self.monitor.share_reports(&mut self.peers, &self.options)?;
+                // A thread may poll a mapped file without any system call.
+                if node == HOME_NODE && self.phase == Phase::Distributed {
+                    self.stops.request_gather_if_changed(&self.memory.shared);
+                }
+            }
             ToHome::Profile(pages) => {
                 peer.pages.extend(pages);
                 self.peers.on_answer();
@@ -418,24 +503,10 @@ impl Home {
     /// Queues a system `call` of thread `tid` for its deputy.
     fn on_delegated_call(&mut self, tid: Pid, call: Delegation) {
         // The previous result was kept in case the thread stopped before receiving it.
-        self.threads.entry(tid).and_modify(|it| it.result = None);
-        self.calls.by_tid.insert(tid, call);
-    }
-
-    /// Stores a node's answer to [`ToNode::Stop`]: the registers of its `threads`, and the futex
-    /// waits that it has ended, whose wake-ups may still be in transit.
-    fn on_node_stopped(
-        &mut self,
-        threads: Vec<StoppedThread>,
-        ended_waits: Vec<(Waiter, Outcome)>,
-    ) {
-        self.ended_waits.extend(ended_waits);
-        for stopped in threads {
-            if let Some(thread) = self.threads.get_mut(&stopped.id) {
-                thread.on_stopped(stopped);
-            }
+        if let Some(thread) = self.deputies.thread(tid) {
+            thread.result = None;
         }
-        self.peers.on_answer();
+        self.calls.by_tid.insert(tid, call);
     }
 
     /// Routes a message that `node` has addressed to another participant. Page messages for the
@@ -456,16 +527,25 @@ impl Home {
     /// node. Signals are delivered only by the original process, so this requests that the threads
     /// stop and return their registers to it.
     fn on_fault_signal(&mut self, tid: Pid, info: SignalInfo) {
-        // After a breakpoint, the node has moved the thread back to that instruction. All threads
-        // then move home (a gather), where it traps again, so no signal needs to be saved.
+        let is_shared = |address: u64| {
+            self.memory
+                .shared
+                .overlaps(address..address.saturating_add(1))
+        };
+        // In the first two cases, all threads move home (a gather), where this one repeats its
+        // instruction, so no signal needs to be saved.
         let (fault, stop_reason) = if info.signal == libc::SIGTRAP {
+            // The node has moved the thread back to the breakpoint.
             (None, StopReason::Gather)
+        } else if info.signal == libc::SIGSEGV && is_shared(info.fault_address()) {
+            let action = "accesses memory that is mapped with MAP_SHARED".to_owned();
+            (None, StopReason::GatherForAction(action))
         } else {
             (Some(info), StopReason::Signal)
         };
-        self.threads
-            .entry(tid)
-            .and_modify(|it| it.fault_signal = fault);
-        self.request_stop(stop_reason);
+        if let Some(thread) = self.deputies.thread(tid) {
+            thread.fault_signal = fault;
+        }
+        self.stops.add(stop_reason);
     }
 }

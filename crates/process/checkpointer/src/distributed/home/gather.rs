@@ -1,4 +1,5 @@
-//! Moves the threads from the nodes back to the home, with or without their pages.
+//! Moves the threads from the nodes back to the home, with their pages in a gather, or
+//! without them for a checkpoint, an exit or the delivery of [signals].
 //!
 //! The *home* is the host of the original process. It coordinates the *nodes*, which run the
 //! threads, and is itself node 0. A *deputy* is a thread of the original process. It executes the
@@ -8,24 +9,28 @@
 //! such as warnings for the user. `cache` tracks which pages the original process has, and a *pin*
 //! brings pages into that process and keeps them there.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use plurix_coherence::{Cache, Claim};
+use plurix_coherence::{Cache, Claim, Micros, Pages};
 
-use super::deputy::Deputies;
+use super::distribution_payoff::Verdict;
+use super::monitor::would_spin_at_home;
 use super::primary_thread::Primary;
-use super::signals::Handling;
+use super::signals::{Conditions, Delivery, Handling, Need};
+use super::speedup::Bottleneck;
 use super::spin_yield::SpinSearch;
 use super::{ALL_SIGNALS, Home, NO_SIGNAL, Phase, StopReason, signals};
 use crate::arch::stub;
 use crate::distributed::message::ToNode;
-use crate::distributed::node::{RESERVE_BYTES, result_of};
+use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::openmp::Team;
 use crate::distributed::{Record, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
+use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace;
-use crate::tracer::{Host, ProcessTree, RESERVED, ignore_gone};
+use crate::tracer::{Host, ProcessTree, RESERVED, Tracee, ignore_gone};
 
 const ACTION: &str = "move a thread";
 
@@ -42,13 +47,20 @@ enum GatherCause {
 }
 
 impl GatherCause {
+    /// Returns what the program has done, phrased to follow "the program".
+    fn action(&self) -> Option<&str> {
+        match self {
+            Self::Action(action) => Some(action),
+            Self::Signal => Some("handles a signal"),
+            Self::Request => None,
+        }
+    }
+
     /// Returns the error for a gather whose pages do not fit on this host.
     fn does_not_fit(&self) -> Error {
-        let action = match self {
-            Self::Action(action) => action.as_str(),
-            // A request has no description, so it is reported like a signal.
-            Self::Signal | Self::Request => "handles a signal",
-        };
+        let action = self
+            .action()
+            .unwrap_or("does something that distributed threads cannot do");
         Error::Incompatible(format!(
             "the program {action}, which requires all of its memory on one host; resume the job on \
              a larger host"
@@ -64,16 +76,46 @@ impl Home {
         needed < RESERVE_BYTES / 2 || needed + RESERVE_BYTES <= report.available
     }
 
-    /// Stops the distributed threads, and all transfers of their pages, for a checkpoint. A pending
-    /// gather or exit is carried out first, which leaves no pages on the nodes to freeze.
-    pub(crate) fn pause(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
-        if self.phase == Phase::Distributed {
-            self.stop_and_handle_reason(tree, host)?;
-            if self.phase == Phase::Paused {
-                self.freeze(tree, host)?;
-            }
+    /// Periodically compares the speed of the distributed threads with an estimate for this host
+    /// alone (the *balance*). If this host would be faster, requests that the threads are
+    /// *gathered*, which moves them here with all pages, and warns the user. Also adapts how often
+    /// the nodes report.
+    pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
+        let is_running = self.phase == Phase::Distributed && self.stops.reason.is_none();
+        if !self.monitor.is_balance_window_over() || !is_running {
+            return Ok(());
+        }
+
+        self.monitor
+            .add_balance_window_to(&mut self.speedup, &self.peers);
+        let may_gather = !self.options.always_distributes && self.fits_at_home();
+        self.monitor
+            .adapt_report_period(&mut self.peers, may_gather)?;
+        if !may_gather || self.is_estimate_too_optimistic() {
+            self.monitor.discard_balance_window(&self.peers);
+            return Ok(());
+        }
+        if let Verdict::Gather { stay } = self.monitor.end_balance_window(&self.peers) {
+            self.schedule.stay_until = now() + stay;
+            self.stops.request_gather();
+            self.warn_that_home_is_faster(host);
         }
         Ok(())
+    }
+
+    /// Returns whether this host would be slower than the balance estimates: because a running
+    /// checkpoint would slow it down too, or because threads would spin here without yielding.
+    fn is_estimate_too_optimistic(&self) -> bool {
+        self.snapshot.is_active() || would_spin_at_home(self.deputies.count(), &self.peers)
+    }
+
+    fn warn_that_home_is_faster(&mut self, host: &mut dyn Host) {
+        // This warning replaces the general one about communication.
+        self.monitor.suppress_communication_warning();
+        let text = "the program's threads communicate so much that one station is faster, so \
+                    they run there while that lasts; use --profile to see which data they \
+                    share, or --always-distribute to leave them on all stations";
+        self.warn(host, text.to_owned());
     }
 
     /// Stops the threads on all nodes, and handles the pending reason for that, if any: exits the
@@ -108,10 +150,15 @@ impl Home {
             },
         };
         self.gather_and_report(tree, host, &cause)?;
+        self.speedup.add_saved(-((now() - start) as f64));
+        if let Some(action) = cause.action() {
+            let bottleneck = Bottleneck::Action(action.to_owned());
+            self.speedup.set_bottleneck(now(), Some(bottleneck));
+        }
 
         // Keep the threads here for a multiple of the time that the gather has taken, and discard
         // the state of the distribution.
-        self.schedule.on_gathered(now() - start);
+        self.schedule.on_gathered(start, &self.options);
         self.clear(tree)
     }
 
@@ -142,6 +189,15 @@ impl Home {
         Ok(())
     }
 
+    /// If profiling is enabled, fetches the page faults that the stopped nodes have recorded.
+    fn collect_profile(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+        if !self.options.is_profiling {
+            return Ok(());
+        }
+        self.profile.request(self.memory.pid, &mut self.peers)?;
+        self.serve_until(tree, host, |home| home.peers.have_all_answered())
+    }
+
     /// Stops the threads on all nodes, and loads their registers into their *deputies*, the
     /// original threads on this host. Afterwards, the process looks like one that was paused
     /// locally, except that its pages are still on the nodes.
@@ -156,29 +212,14 @@ impl Home {
         self.run_until(tree, host, None, Self::try_to_stop_deputies)?;
 
         // Apply the futex wake-ups that were still in transit, before the registers are loaded.
-        self.complete_ended_waits();
-        for tid in Vec::from_iter(self.threads.keys().copied()) {
+        self.deputies.complete_ended_waits();
+        for tid in Vec::from_iter(self.deputies.tids()) {
             self.load_deputy(tree, tid)?;
         }
         self.enter(Phase::Paused);
 
         // Each node has returned its copy of the OpenMP barrier state, which the process needs too.
         self.merge_team_state()
-    }
-
-    /// Gives the stopped threads the results of the futex waits that other nodes have ended.
-    ///
-    /// A wake-up may still have been in transit when the waiter's node stopped, and would then be
-    /// lost. The waking node has therefore also reported it here, in `ended_waits`.
-    fn complete_ended_waits(&mut self) {
-        for (waiter, outcome) in std::mem::take(&mut self.ended_waits) {
-            // A thread that is no longer in this wait has received the wake-up.
-            if let Some(thread) = self.threads.get_mut(&waiter.thread)
-                && thread.waiter == Some(waiter)
-            {
-                thread.result = Some(result_of(outcome));
-            }
-        }
     }
 
     /// Merges the stopped nodes' copies of the OpenMP team's barrier state into the original
@@ -193,21 +234,17 @@ impl Home {
     /// Interrupts the running deputies. Returns whether all have stopped, and all nodes know the
     /// current mappings.
     fn try_to_stop_deputies(&mut self, tree: &mut ProcessTree) -> Result<bool> {
-        let mut is_done = !self.calls.is_updating();
-        for tid in Vec::from_iter(self.threads.keys().copied()) {
-            if !self.deputies.try_to_stop(tree, tid)? {
-                is_done = false;
-            }
-        }
-        Ok(is_done)
+        let have_all_stopped = self.deputies.try_to_stop_all(tree)?;
+        Ok(have_all_stopped && !self.calls.is_updating())
     }
 
     /// Writes the registers that thread `tid` had on its node into its stopped *deputy*, the
     /// original thread on this host. A system call that the deputy has not finished is cancelled,
     /// and restarts when the thread continues. A partial `write` returns its count instead.
     fn load_deputy(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
-        let restart_code = self.cancel_call(tid)?;
-        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        let (calls, mut parts) = self.calls_and_parts();
+        let restart_code = calls.cancel_call(&mut parts, tid)?;
+        let thread = self.deputies.thread(tid).ok_or(Error::Gone)?;
         let context = thread.take_context(restart_code).ok_or(Error::Gone)?;
 
         // The tracer must know the original call if the kernel continues it with `restart_syscall`.
@@ -224,15 +261,7 @@ impl Home {
             "running threads would take their pages back"
         );
         self.fetch_all_pages(tree, host)?;
-
-        // Restore what was held back for each thread: the state of its call with a timeout, and its
-        // pending signals.
-        for (tid, thread) in std::mem::take(&mut self.threads) {
-            let task = tree.tasks.get(tid);
-            task.timed_wait = task.timed_wait.or(thread.timed_wait);
-            signals::queue(tree, self.deputy(tid), &thread.signals)?;
-        }
-        Ok(())
+        self.deputies.release_all(tree, self.memory.pid)
     }
 
     /// Takes every page that a node owns or has a copy of back into the original process.
@@ -256,10 +285,8 @@ impl Home {
             self.snapshot.end(&mut self.peers)?;
         }
 
-        self.threads.clear();
+        self.deputies.clear();
         self.calls.by_tid.clear();
-        self.ended_waits.clear();
-        self.deputies = Deputies::default();
 
         // This drops the undelivered messages for node 0.
         self.peers.take_inbox();
@@ -314,5 +341,134 @@ impl Home {
             ignore_gone(tree.handle(host, event_tid, stop))?;
         }
         self.clear(tree)
+    }
+
+    /// Lets the paused threads enter their signal handlers, or return from them, while the
+    /// program's pages stay on the nodes. `paused_at` is when this pause has begun.
+    ///
+    /// Stops at the first thread for which a gather is necessary, or faster.
+    fn deliver_signals(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        paused_at: Micros,
+    ) -> Result<Handling> {
+        let conditions = Conditions {
+            fits_at_home: self.fits_at_home(),
+            is_frequent: self.delivery_rate.is_frequent(paused_at),
+        };
+        for tid in Vec::from_iter(self.deputies.tids()) {
+            if self.deliver_to_thread(tree, host, tid, conditions)? == Handling::NeedsGather {
+                return Ok(Handling::NeedsGather);
+            }
+        }
+        self.delivery_rate.on_delivered(paused_at);
+        Ok(Handling::Done)
+    }
+
+    /// Lets the paused thread `tid` enter the handler of its first pending signal, or return from a
+    /// handler, while the program's pages stay on the nodes. Does nothing if it needs neither.
+    ///
+    /// Returns `NeedsGather`, without delivering anything, if a gather is necessary or faster.
+    fn deliver_to_thread(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tid: Pid,
+        conditions: Conditions,
+    ) -> Result<Handling> {
+        let thread = self.deputies.thread(tid).ok_or(Error::Gone)?;
+        match signals::examine_thread(tree, tid, thread, conditions)? {
+            Need::Nothing => Ok(Handling::Done),
+            Need::Gather => Ok(Handling::NeedsGather),
+            Need::Signal(delivery) => self.deliver_first_signal(tree, host, tid, delivery),
+            Need::LeaveHandler { frame } => {
+                let tracee = self.memory.tracee(tid);
+                self.with_pinned(tree, host, &[frame], |tree| {
+                    signals::leave_handler(tree, tracee)
+                })?;
+                Ok(Handling::Done)
+            }
+        }
+    }
+
+    /// Carries out the chosen `delivery` for the first pending signal of the paused thread `tid`.
+    ///
+    /// If that requires a gather, leaves it to the caller, and delivers nothing. Otherwise, the
+    /// signal is delivered or discarded while the pages stay on the nodes.
+    fn deliver_first_signal(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tid: Pid,
+        delivery: Delivery,
+    ) -> Result<Handling> {
+        let tracee = self.memory.tracee(tid);
+        let remaining_signals = match delivery {
+            Delivery::Gather => return Ok(Handling::NeedsGather),
+            Delivery::GatherWhileFrequent => {
+                let text = "the program's threads return to one station while it handles frequent \
+                            signals";
+                self.warn(host, text.to_owned());
+                return Ok(Handling::NeedsGather);
+            }
+            Delivery::InPlace => {
+                let (first, mut others) =
+                    signals::take_signals_and_end_wait(tree, tid, &mut self.deputies)?;
+                let arrived_meanwhile = self.enter_handler(tree, host, tracee, first)?;
+                others.extend(arrived_meanwhile);
+                others
+            }
+            Delivery::Discard => {
+                let (_discarded, others) =
+                    signals::take_signals_and_end_wait(tree, tid, &mut self.deputies)?;
+                let text = "the program ignores signals that would stop it, because its memory \
+                            does not fit on one host";
+                self.warn(host, text.to_owned());
+                others
+            }
+        };
+
+        // The deputy reports these signals again once it is resumed, and each is then delivered in
+        // a pause of its own.
+        signals::queue(tree, tracee, &remaining_signals)?;
+        Ok(Handling::Done)
+    }
+
+    /// Makes the kernel deliver the signal `info` to the paused thread `tracee`. If the signal has
+    /// a handler, the thread's registers then point to it. The pages for the signal frame are first
+    /// fetched from the nodes. Returns the other signals that have arrived meanwhile.
+    fn enter_handler(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        info: SignalInfo,
+    ) -> Result<Vec<SignalInfo>> {
+        let (registers, frames) = signals::locate_frames(tree, tracee)?;
+        self.with_pinned(tree, host, &frames, |tree| {
+            signals::inject_signal(tree, tracee, registers, info)
+        })
+    }
+
+    /// Fetches the pages of the address `ranges` from the nodes into the original process, and
+    /// keeps them there (*pins* them) while `action` runs, so that the kernel can read and write
+    /// them. Parts that are not mapped are skipped.
+    fn with_pinned<T>(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        ranges: &[Range<u64>],
+        action: impl FnOnce(&mut ProcessTree) -> Result<T>,
+    ) -> Result<T> {
+        let mapped = ranges
+            .iter()
+            .flat_map(|it| self.memory.layout.within(it.clone()));
+        let pages = mapped.flat_map(Pages::covering);
+        let pin = self.cache.pin(pages.map(|it| (it, Claim::Write)));
+        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
+        let result = action(tree);
+        self.cache.unpin(pin);
+        result
     }
 }

@@ -1,24 +1,20 @@
 //! Restores a process that is larger than its home, by having each node load a part of it.
 //!
 //! The *home* is the host of the original process. It coordinates the *nodes*, which run the
-//! threads, and is itself node 0. `peers` has the nodes' latest reports. Each node leaves
-//! `RESERVE_BYTES` of its host's memory free.
+//! threads, and is itself node 0.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
-use plurix_coherence::{NodeId, Pages};
+use plurix_coherence::NodeId;
 
-use super::Home;
-use super::distribute::Preparation;
+use super::peers::Peers;
 use crate::RangeSet;
 use crate::distributed::HOME_NODE;
 use crate::distributed::message::ToNode;
-use crate::distributed::node::{RESERVE_BYTES, too_small};
+use crate::distributed::node::too_small;
 use crate::error::Result;
-use crate::memory::{self, PageSource, Shifted};
+use crate::memory::PageSource;
 use crate::sys::Pid;
-use crate::tracer::{Host, ProcessTree, Tracee};
 
 /// Number of consecutive bytes that go to one node.
 const CHUNK_BYTES: u64 = 8 << 20;
@@ -53,33 +49,19 @@ pub(crate) struct Unloaded {
     pub(crate) pages: RangeSet,
 }
 
-impl Home {
-    /// Returns the number of bytes that a restore can load on this host.
-    #[must_use]
-    pub fn room(&self) -> u64 {
-        plurix_sys::cgroup::available_memory().saturating_sub(2 * RESERVE_BYTES)
-    }
+/// The chunks that remain to be loaded, and the node that loads each.
+#[derive(Debug)]
+pub(super) struct LoadPlan {
+    /// Indexed by node id.
+    shares: Vec<Share>,
+    /// The first address of the process in the checkpoint.
+    base: u64,
+}
 
-    /// Completes the restore of a process that is too large for this host, and resumes the job.
-    ///
-    /// The `unloaded` pages are divided into chunks, each of which goes to the node with the most
-    /// free memory. All nodes read their chunks from the checkpoint `source` concurrently.
-    pub(crate) fn load_on_nodes(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        source: &mut dyn DelegatingSource,
-        unloaded: Unloaded,
-    ) -> Result<()> {
-        // Set up the nodes for this process, without starting its threads.
-        if self.prepare_nodes(tree, host, unloaded.pid)? == Preparation::NoRemoteNode {
-            return Err(too_small());
-        }
-
-        // The nodes accept pages, and report their free memory, only during a round, in which they
-        // normally run threads.
-        self.peers.announce_round_without_threads()?;
-        let mut free_bytes = self.wait_for_free_bytes(tree, host)?;
+impl LoadPlan {
+    /// Divides the `unloaded` pages into chunks, each of which goes to the node with the most
+    /// `free_bytes`. Fails if the nodes are too small.
+    pub(super) fn new(unloaded: &Unloaded, mut free_bytes: Vec<u64>) -> Result<Self> {
         let needed_bytes = unloaded.pages.len();
         if free_bytes.iter().sum::<u64>() < needed_bytes {
             return Err(too_small());
@@ -90,80 +72,46 @@ impl Home {
             let node = reserve_on_emptiest_node(&mut free_bytes, chunk.len())?;
             shares[usize::from(node)].waiting.push_back(chunk);
         }
-        let has_work = |it: &Share| !it.waiting.is_empty() || !it.ordered.is_empty();
-        while shares.iter().any(has_work) {
-            self.order_loads(source, &mut shares, unloaded.base)?;
-            match shares[usize::from(HOME_NODE)].waiting.pop_front() {
-                Some(chunk) => {
-                    // The orders must be on their way before this thread blocks.
-                    self.peers.flush()?;
-                    let main = Tracee::main(unloaded.pid);
-                    let write = |range: Range<u64>, bytes: &[u8]| main.write(range.start, bytes);
-                    memory::load(&mut Shifted(source, unloaded.base), &chunk, write)?;
-                    self.transfer(tree, host, &chunk, HOME_NODE)?;
-                }
-                None => self.serve_until(tree, host, |home| !home.load_reports.is_empty())?,
-            }
-            for (node, report) in std::mem::take(&mut self.load_reports) {
-                source.on_loaded(&report)?;
-                let chunk = shares[usize::from(node)].ordered.pop_front();
-                let chunk = chunk.expect("a node sends one report for each order");
-                self.transfer(tree, host, &chunk, node)?;
-            }
-        }
-        self.resume(tree)
+        Ok(Self {
+            shares,
+            base: unloaded.base,
+        })
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.shares
+            .iter()
+            .all(|it| it.waiting.is_empty() && it.ordered.is_empty())
     }
 
     /// Keeps each of the other nodes busy with the next chunks of its share.
-    fn order_loads(
+    pub(super) fn order_loads(
         &mut self,
         source: &mut dyn DelegatingSource,
-        shares: &mut [Share],
-        base: u64,
+        peers: &mut Peers,
     ) -> Result<()> {
-        for (node, share) in (0..).zip(shares).filter(|(node, _)| *node != HOME_NODE) {
+        let shares = (0..).zip(&mut self.shares);
+        for (node, share) in shares.filter(|(node, _)| *node != HOME_NODE) {
             while share.ordered.len() < ORDERS_MAX
                 && let Some(chunk) = share.waiting.pop_front()
             {
-                let order = source.delegate(&chunk, base, share.waiting.len())?;
-                self.peers.send(node, ToNode::Load(order))?;
+                let order = source.delegate(&chunk, self.base, share.waiting.len())?;
+                peers.send(node, ToNode::Load(order))?;
                 share.ordered.push_back(chunk);
             }
         }
         Ok(())
     }
 
-    /// Makes `node` the owner of the pages in `chunk`, and frees them in the process. Unless that
-    /// is the home's own node, the pages are untouched here, and the node
-    /// [has their contents](crate::distributed::loaded_pages).
-    fn transfer(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        chunk: &RangeSet,
-        node: NodeId,
-    ) -> Result<()> {
-        for pages in chunk.iter().flat_map(Pages::covering) {
-            self.cache.give_away(pages, node);
-        }
-        self.serve_until(tree, host, |home| home.cache.is_idle())?;
-        let mut calls = self.memory.take_madvise_calls(&self.cache);
-        tree.events.run(Tracee::main(self.memory.pid), &mut calls)
+    /// Removes the next chunk that the home must load itself.
+    pub(super) fn take_home_chunk(&mut self) -> Option<RangeSet> {
+        self.shares[usize::from(HOME_NODE)].waiting.pop_front()
     }
 
-    /// Waits until every node has reported its memory, and returns how many bytes each can accept.
-    fn wait_for_free_bytes(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-    ) -> Result<Vec<u64>> {
-        self.serve_until(tree, host, |home| {
-            home.peers.iter().all(|it| it.report.available > 0)
-        })?;
-        let available = self.peers.iter().map(|it| it.report.available);
-        Ok(Vec::from_iter(
-            available.map(|it| it.saturating_sub(RESERVE_BYTES)),
-        ))
+    /// Removes the chunk whose loading `node` has just reported.
+    pub(super) fn take_loaded_chunk(&mut self, node: NodeId) -> RangeSet {
+        let chunk = self.shares[usize::from(node)].ordered.pop_front();
+        chunk.expect("a node sends one report for each order")
     }
 }
 

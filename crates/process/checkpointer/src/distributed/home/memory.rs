@@ -13,6 +13,7 @@ use plurix_coherence::{Access, BLOCK_BYTES, Cache, Contents, Frames, Pages};
 use procfs_core::process::MemoryPageFlags;
 use zerocopy::IntoBytes as _;
 
+use super::shared_mappings::SharedMappings;
 use crate::distributed::layout::Layout;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
@@ -43,7 +44,9 @@ pub(super) fn check_descriptors(pid: Pid) -> Result<()> {
 pub(super) struct Memory {
     pub(super) pid: Pid,
     pub(super) layout: Layout,
-    pub(super) vdso: Range<u64>,
+    pub(super) shared: SharedMappings,
+    /// The addresses that the nodes do not mirror: the vDSO, and the uncached shared mappings.
+    excluded: RangeSet,
     pagemap: Option<File>,
     /// The evicted pages that still occupy memory, and their size.
     evicted: RangeSet,
@@ -51,14 +54,29 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(pid: Pid, layout: Layout, vdso: Range<u64>) -> Self {
-        Self {
+    /// Examines the mappings of the paused process `pid`, whose vDSO is at the addresses `vdso`.
+    pub(super) fn new(pid: Pid, vdso: Range<u64>) -> Result<Self> {
+        let shared = SharedMappings::new(&procfs::maps(pid)?);
+        let mut excluded = shared.uncached.clone();
+        excluded.extend([vdso]);
+        Ok(Self {
             pid,
-            layout,
-            vdso,
+            layout: Layout::read(pid, &excluded)?,
+            shared,
+            excluded,
             pagemap: File::open(format!("/proc/{pid}/pagemap")).ok(),
             ..Self::default()
-        }
+        })
+    }
+
+    /// Reads the process's current mappings, as far as the nodes mirror them.
+    pub(super) fn read_layout(&self) -> Result<Layout> {
+        Layout::read(self.pid, &self.excluded)
+    }
+
+    /// Returns the thread `tid` of this process.
+    pub(super) fn tracee(&self, tid: Pid) -> Tracee {
+        Tracee { tid, pid: self.pid }
     }
 
     pub(super) fn has_much_to_free(&self) -> bool {
@@ -155,15 +173,19 @@ impl Frames for Memory {
     /// `range`. Pages that the program has unmapped meanwhile are skipped.
     fn install(&mut self, range: Range<u64>, bytes: &[u8], _: Access) -> Result<()> {
         let main = Tracee::main(self.pid);
-        if main.write(range.start, bytes).is_ok() {
+        if !self.shared.overlaps(range.clone()) && main.write(range.start, bytes).is_ok() {
             return Ok(());
         }
 
         // Some page is not writable. Retry page by page, with the current mappings, to find out
         // whether that loses data.
-        let layout = Layout::read(self.pid, &self.vdso)?;
+        let layout = self.read_layout()?;
         let addresses = range.step_by(PAGE_BYTES as usize);
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
+            // The nodes cannot have changed a page of a shared mapping, but another process may.
+            if self.shared.overlaps(address..address + PAGE_BYTES) {
+                continue;
+            }
             let written = main.write(address, page);
 
             // A failure is harmless for an unmapped page, and for a page of zeros. The latter can
@@ -185,6 +207,12 @@ impl Frames for Memory {
     /// are not mapped read as zeros instead of failing, because a node may prefetch them during an
     /// `munmap`.
     fn read(&mut self, requested: Pages) -> Result<Contents> {
+        let is_uncached = |range| self.shared.uncached.within(range).next().is_some();
+        assert!(
+            !requested.ranges().any(is_uncached),
+            "a node has requested a page that it shares with other processes"
+        );
+
         // Pages that have never been accessed are known to be zero, so only the others are read.
         // `with` selects pages of the same block by their mask.
         let zero_mask = self.untouched_mask(requested);

@@ -18,6 +18,7 @@
 //! 2. In `Local`, the home has no distributed threads and no delegated calls.
 //! 3. In `Paused`, once the threads have stopped, each deputy has the registers of its thread.
 
+mod checkpoint;
 mod delegated_call;
 mod deputy;
 mod distribute;
@@ -32,28 +33,30 @@ mod placement;
 mod primary_thread;
 mod profile;
 mod schedule;
+mod shared_mappings;
 mod signals;
 mod snapshot;
+mod socket_calls;
+mod speedup;
 mod spin_yield;
 mod stop_requests;
 mod syscall_delegation;
 mod syscall_plan;
 mod thread;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use plurix_coherence::{Cache, Micros, NodeId, Outcome, Waiter};
+use plurix_coherence::{Cache, NodeId};
+use plurix_wire::message::introspection::DistributionStats;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use super::node::Node;
-use super::{Invalidation, Link, Offer};
+use super::node::{Node, RESERVE_BYTES};
+use super::{Invalidation, Link, Offer, Profile, now};
 use crate::error::{Context as _, Error, Result};
-use crate::procfs::Vma;
-use crate::sys::Pid;
-use crate::tracer::{Events, Host, ProcessTree, Tracee};
+use crate::tracer::{Allocations, Events, Host, ProcessTree};
 use crate::{CpuFeatures, Image};
 use delegated_call::Calls;
 use deputy::Deputies;
@@ -62,15 +65,17 @@ pub(crate) use large_restore::Unloaded;
 use memory::Memory;
 use monitor::Monitor;
 use peers::Peers;
-use placement::Placement;
 use primary_thread::Primary;
+use profile::ProfileCollector;
 use schedule::Schedule;
+use signals::DeliveryRate;
 pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;
 pub use snapshot::UploadProgress;
+use speedup::Speedup;
 use spin_yield::SpinSearch;
 use stop_requests::{StopReason, StopRequests};
-use thread::Thread;
+use syscall_delegation::CallParts;
 
 /// The signal number with which a thread is resumed without delivering a signal.
 const NO_SIGNAL: i32 = 0;
@@ -138,24 +143,17 @@ pub struct Home {
     options: HomeOptions,
     offer: Offer,
     phase: Phase,
-    /// Whether the event loop must run again before it waits.
-    has_work: bool,
 
     /// Node 0. It is dropped when the process ends.
     node: Option<Node>,
     peers: Peers,
 
-    threads: BTreeMap<Pid, Thread>,
-    placement: Placement,
     primary: Primary,
     calls: Calls,
     deputies: Deputies,
-    /// The futex waits that the stopped nodes have ended.
-    ended_waits: Vec<(Waiter, Outcome)>,
 
     stops: StopRequests,
-    /// A signal before this time gathers the threads.
-    next_delivery_at: Micros,
+    delivery_rate: DeliveryRate,
 
     /// The address space of the process whose threads are distributed, and its cache.
     memory: Memory,
@@ -167,8 +165,8 @@ pub struct Home {
     schedule: Schedule,
     spin_search: SpinSearch,
     monitor: Monitor,
-    /// The program's mappings when the nodes' page faults were last collected.
-    profiled_maps: Vec<Vma>,
+    speedup: Speedup,
+    profile: ProfileCollector,
     /// The warnings that have been shown.
     warnings: BTreeSet<String>,
 }
@@ -198,17 +196,13 @@ impl Home {
         };
         Ok(Self {
             phase: Phase::Local,
-            has_work: false,
             node: Some(Node::new(&mut Events::default(), &offer)?),
             peers: Peers::new(options.name.clone()),
-            threads: BTreeMap::new(),
-            placement: Placement::new(options.team_size),
             primary: Primary::default(),
-            calls: Calls::default(),
-            deputies: Deputies::default(),
-            ended_waits: Vec::new(),
+            calls: Calls::new(&options),
+            deputies: Deputies::new(options.team_size),
             stops: StopRequests::default(),
-            next_delivery_at: 0,
+            delivery_rate: DeliveryRate::default(),
             memory: Memory::default(),
             cache: Cache::default(),
             snapshot: Snapshot::default(),
@@ -216,7 +210,8 @@ impl Home {
             schedule: Schedule::default(),
             spin_search: SpinSearch::default(),
             monitor: Monitor::new(),
-            profiled_maps: Vec::new(),
+            speedup: Speedup::new(now()),
+            profile: ProfileCollector::default(),
             warnings: BTreeSet::new(),
             options,
             offer,
@@ -227,6 +222,12 @@ impl Home {
     #[must_use]
     pub fn offer(&self) -> &Offer {
         &self.offer
+    }
+
+    /// Returns the number of bytes that a restore can load on this host.
+    #[must_use]
+    pub fn room(&self) -> u64 {
+        plurix_sys::cgroup::available_memory().saturating_sub(2 * RESERVE_BYTES)
     }
 
     /// Moves the distribution of the threads to the phase `next`.
@@ -241,19 +242,24 @@ impl Home {
         );
         if self.phase == Phase::Local && next == Phase::Paused {
             assert!(
-                self.threads.is_empty() && self.calls.by_tid.is_empty(),
+                self.deputies.count() == 0 && self.calls.by_tid.is_empty(),
                 "threads remain from an earlier distribution"
             );
         }
         self.phase = next;
     }
 
-    /// Returns the deputy of thread `tid`.
-    fn deputy(&self, tid: Pid) -> Tracee {
-        Tracee {
-            tid,
-            pid: self.memory.pid,
-        }
+    /// Returns the delegated calls, with the other parts of the home that they use.
+    fn calls_and_parts(&mut self) -> (&mut Calls, CallParts<'_>) {
+        let parts = CallParts {
+            phase: self.phase,
+            deputies: &mut self.deputies,
+            memory: &mut self.memory,
+            cache: &mut self.cache,
+            peers: &mut self.peers,
+            stops: &mut self.stops,
+        };
+        (&mut self.calls, parts)
     }
 
     /// Calls a method of node 0. The end of its shadow process is not the end of the program.
@@ -262,23 +268,6 @@ impl Home {
             Error::Gone => Error::NodeLost("its threads were killed".to_owned()),
             error => error,
         })
-    }
-
-    /// Schedules the return of all threads and pages to the home.
-    fn request_gather(&mut self) {
-        self.request_stop(StopReason::Gather);
-    }
-
-    /// Schedules a gather because the program has done something that works only on one host. The
-    /// user is warned about that `action`, which is phrased to follow "the program".
-    fn request_gather_for_action(&mut self, action: String) {
-        self.request_stop(StopReason::GatherForAction(action));
-    }
-
-    /// Schedules a stop for `reason`, unless one that includes it is already pending.
-    fn request_stop(&mut self, reason: StopReason) {
-        self.stops.add(reason);
-        self.has_work = true;
     }
 
     /// Shows a warning, unless it has been shown before.
@@ -293,7 +282,7 @@ impl Home {
     pub(crate) fn attach(&mut self, link: Link) {
         self.peers.join(link);
         if self.is_distributed() && self.fits_at_home() {
-            self.request_gather();
+            self.stops.request_gather();
         }
     }
 
@@ -309,6 +298,18 @@ impl Home {
         } else {
             1
         }
+    }
+
+    /// Returns what the job has gained from its other stations, once that can be estimated.
+    pub(crate) fn stats(&mut self) -> Option<DistributionStats> {
+        self.speedup.stats(now(), self.node_count() as u16)
+    }
+
+    /// Returns the nodes' measurements, with the mappings and `allocations` that name their
+    /// addresses.
+    pub(crate) fn take_profile(&mut self, allocations: Allocations) -> Profile {
+        self.profile
+            .take(&mut self.peers, &self.memory.layout, allocations)
     }
 
     /// Calls `method`, and kills the distributed process if that call fails. Fails with

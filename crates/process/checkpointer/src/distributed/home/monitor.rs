@@ -7,14 +7,15 @@
 
 use std::sync::atomic::Ordering;
 
-use plurix_coherence::{Micros, NodeId};
+use plurix_coherence::Micros;
 
+use super::HomeOptions;
 use super::distribution_payoff::{Balance, Totals, Verdict};
 use super::peers::{Peer, Peers};
-use super::{Home, HomeOptions, Phase};
+use super::speedup::Speedup;
 use crate::PAGE_BYTES;
 use crate::distributed::affinity::Cpus;
-use crate::distributed::message::{Report, ToNode};
+use crate::distributed::message::ToNode;
 use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now};
 use crate::error::Result;
@@ -57,17 +58,27 @@ impl Monitor {
 
     /// Returns whether the balance's measurement window is over. It spans two report periods, so
     /// that every node has reported in it.
-    fn is_balance_window_over(&self) -> bool {
+    pub(super) fn is_balance_window_over(&self) -> bool {
         now() >= self.balance.window_start() + 2 * self.report_period
     }
 
+    /// Adds the balance's current window to `speedup`, which also counts the discarded ones.
+    pub(super) fn add_balance_window_to(&self, speedup: &mut Speedup, peers: &Peers) {
+        let home_cpus = Cpus::capacity(&peers.cpus());
+        let estimate = self
+            .balance
+            .estimate_window(now(), totals(peers), home_cpus);
+        speedup.add_saved(estimate.saved);
+        speedup.set_bottleneck(now(), estimate.bottleneck);
+    }
+
     /// Starts the balance's next window, without counting the current one.
-    fn discard_balance_window(&mut self, peers: &Peers) {
+    pub(super) fn discard_balance_window(&mut self, peers: &Peers) {
         self.balance.start_window(now(), totals(peers));
     }
 
     /// Counts the balance's current window, and starts the next.
-    fn end_balance_window(&mut self, peers: &Peers) -> Verdict {
+    pub(super) fn end_balance_window(&mut self, peers: &Peers) -> Verdict {
         let home_cpus = Cpus::capacity(&peers.cpus());
         let pages = peers.resident_bytes() / PAGE_BYTES;
         self.balance
@@ -79,7 +90,7 @@ impl Monitor {
     /// Stores the total number of modified pages in `options`, for the code that takes the
     /// checkpoints. Sends every node's available memory to each node that is short of memory, so
     /// that the receiver can choose where to evict pages to.
-    fn share_reports(&mut self, peers: &mut Peers, options: &HomeOptions) -> Result<()> {
+    pub(super) fn share_reports(&mut self, peers: &mut Peers, options: &HomeOptions) -> Result<()> {
         if now() < self.shared_at + REPORT_PERIOD_MIN {
             return Ok(());
         }
@@ -104,7 +115,11 @@ impl Monitor {
 
     /// Makes the nodes report frequently only while that can lead to a gather, because reports
     /// interrupt the threads.
-    fn adapt_report_period(&mut self, peers: &mut Peers, may_gather: bool) -> Result<()> {
+    pub(super) fn adapt_report_period(
+        &mut self,
+        peers: &mut Peers,
+        may_gather: bool,
+    ) -> Result<()> {
         let period = if may_gather {
             self.balance.report_period()
         } else {
@@ -114,6 +129,11 @@ impl Monitor {
             self.set_report_period(peers, period)?;
         }
         Ok(())
+    }
+
+    /// Prevents any later warning that communication dominates.
+    pub(super) fn suppress_communication_warning(&mut self) {
+        self.communication.has_warned = true;
     }
 
     /// Warns the user, at most once, if the distributed threads have spent most of the latest
@@ -216,6 +236,7 @@ fn totals(peers: &Peers) -> Totals {
     for usage in peers.iter().map(|it| &it.report.usage) {
         totals.computing += usage.computing;
         totals.communicating += usage.faulting + usage.locking + usage.wake_latency;
+        totals.faulting += usage.faulting;
         totals.pushed_pages += usage.pushed_pages;
         // This is a time too: the part of `faulting` for pages that are fetched for the first time.
         totals.cold_miss_time += usage.cold_misses;
@@ -223,77 +244,25 @@ fn totals(peers: &Peers) -> Totals {
     totals
 }
 
-impl Home {
-    /// Stores the periodic `report` of `node`, and passes on its memory statistics.
-    ///
-    /// The CPU time that the threads have used on that node is added to the tracer's accounts of
-    /// the process and of each thread, because the kernel does not attribute that time to the
-    /// original process.
-    pub(super) fn on_report(
-        &mut self,
-        tree: &mut ProcessTree,
-        node: NodeId,
-        mut report: Report,
-    ) -> Result<()> {
-        for (tid, time) in std::mem::take(&mut report.times) {
-            if let Some(process) = tree.processes.by_id.get_mut(&self.memory.pid) {
-                process.cpu_time.add_user(time);
-            }
-            if let Some(task) = tree.tasks.by_id.get_mut(&tid) {
-                task.cpu_time.add_user(time);
-            }
+/// Adds the CPU `times` that threads of process `pid` have used on a node to the tracer's accounts
+/// of the process and of each thread, because the kernel does not attribute that time to the
+/// original process.
+pub(super) fn add_cpu_times(tree: &mut ProcessTree, pid: Pid, times: Vec<(Pid, u64)>) {
+    for (tid, time) in times {
+        if let Some(process) = tree.processes.by_id.get_mut(&pid) {
+            process.cpu_time.add_user(time);
         }
-        self.peers[usize::from(node)].report = report;
-        self.monitor.share_reports(&mut self.peers, &self.options)
-    }
-
-    /// Returns whether threads would spin at home while those that they wait for have no core.
-    fn would_spin_at_home(&self) -> bool {
-        let spins = |it: &Peer| {
-            it.report.usage.stubborn_samples * SPINNING_ONE_IN > it.report.usage.samples
-        };
-        self.threads.len() > self.peers.home().cpus.count() && self.peers.iter().any(spins)
-    }
-
-    /// Periodically compares the speed of the distributed threads with an estimate for this host
-    /// alone (the [`Balance`]). If this host would be faster, requests that the threads are
-    /// *gathered*, which moves them here with all pages, and warns the user. Also adapts how often
-    /// the nodes report.
-    pub(super) fn gather_if_slower(&mut self, host: &mut dyn Host) -> Result<()> {
-        let is_running = self.phase == Phase::Distributed && self.stops.reason.is_none();
-        if !self.monitor.is_balance_window_over() || !is_running {
-            return Ok(());
+        if let Some(task) = tree.tasks.by_id.get_mut(&tid) {
+            task.cpu_time.add_user(time);
         }
-
-        let may_gather = !self.options.always_distributes && self.fits_at_home();
-        self.monitor
-            .adapt_report_period(&mut self.peers, may_gather)?;
-        if !may_gather || self.is_estimate_too_optimistic() {
-            self.monitor.discard_balance_window(&self.peers);
-            return Ok(());
-        }
-        if let Verdict::Gather { stay } = self.monitor.end_balance_window(&self.peers) {
-            self.schedule.stay_until = now() + stay;
-            self.request_gather();
-            self.warn_that_home_is_faster(host);
-        }
-        Ok(())
     }
+}
 
-    /// Returns whether this host would be slower than the [`Balance`] estimates: because a running
-    /// checkpoint would slow it down too, or because threads would spin here without yielding.
-    fn is_estimate_too_optimistic(&self) -> bool {
-        self.snapshot.is_active() || self.would_spin_at_home()
-    }
-
-    fn warn_that_home_is_faster(&mut self, host: &mut dyn Host) {
-        // This warning replaces the general one about communication.
-        self.monitor.communication.has_warned = true;
-        let text = "the program's threads communicate so much that one station is faster, so \
-                    they run there while that lasts; use --profile to see which data they \
-                    share, or --always-distribute to leave them on all stations";
-        self.warn(host, text.to_owned());
-    }
+/// Returns whether threads would spin at home while those that they wait for have no core.
+pub(super) fn would_spin_at_home(thread_count: usize, peers: &Peers) -> bool {
+    let spins =
+        |it: &Peer| it.report.usage.stubborn_samples * SPINNING_ONE_IN > it.report.usage.samples;
+    thread_count > peers.home().cpus.count() && peers.iter().any(spins)
 }
 
 #[cfg(test)]

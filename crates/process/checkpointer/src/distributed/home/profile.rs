@@ -3,37 +3,42 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use super::Home;
-use super::peers::Peer;
+use super::peers::{Peer, Peers};
+use crate::distributed::layout::Layout;
 use crate::distributed::message::ToNode;
 use crate::distributed::{NodeProfile, Profile};
 use crate::error::Result;
 use crate::procfs::{self, Vma};
-use crate::tracer::{Allocations, Host, ProcessTree};
+use crate::sys::Pid;
+use crate::tracer::Allocations;
 
-impl Home {
-    /// If profiling is enabled, fetches the page faults that the stopped nodes have recorded into
-    /// each [`Peer`]. Also saves the process's mappings, to which the faults' addresses refer.
-    pub(super) fn collect_profile(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-    ) -> Result<()> {
-        if !self.options.is_profiling {
-            return Ok(());
-        }
-        self.profiled_maps = procfs::maps(self.memory.pid)?;
-        self.peers.ask_all(|| ToNode::GetProfile)?;
-        self.serve_until(tree, host, |home| home.peers.have_all_answered())
+/// Asks the nodes for their page faults, and keeps the mappings to which those faults refer.
+#[derive(Debug, Default)]
+pub(super) struct ProfileCollector {
+    /// The program's mappings when the nodes' page faults were last collected.
+    maps: Vec<Vma>,
+}
+
+impl ProfileCollector {
+    /// Saves the mappings of process `pid`, and asks the stopped nodes for their recorded page
+    /// faults. The event loop stores each answer in its [`Peer`].
+    pub(super) fn request(&mut self, pid: Pid, peers: &mut Peers) -> Result<()> {
+        self.maps = procfs::maps(pid)?;
+        peers.ask_all(|| ToNode::GetProfile)
     }
 
     /// Returns the nodes' measurements, with the mappings and `allocations` that name their
     /// addresses.
-    pub(crate) fn take_profile(&mut self, allocations: Allocations) -> Profile {
+    pub(super) fn take(
+        &self,
+        peers: &mut Peers,
+        layout: &Layout,
+        allocations: Allocations,
+    ) -> Profile {
         Profile {
-            nodes: self.peers.iter_mut().map(take_node_profile).collect(),
-            modules: modules(&self.profiled_maps),
-            main_stack: self.memory.layout.stack.clone(),
+            nodes: peers.iter_mut().map(take_node_profile).collect(),
+            modules: modules(&self.maps),
+            main_stack: layout.stack.clone(),
             allocations,
         }
     }

@@ -21,6 +21,10 @@ const STAY_MIN: Micros = 20_000;
 /// Gathered threads stay at home this many times as long as it took to gather them, so that a
 /// program that needs it often does not spend its time moving.
 const STAY_FACTOR: Micros = 10;
+/// A gather that ends a shorter distribution than this doubles the stay, up to the maximum. The
+/// threads of a program that constantly needs the home thus remain there.
+const USEFUL_DISTRIBUTION: Micros = 1_000_000;
+const REPEATED_STAY_MAX: Micros = 60_000_000;
 /// The time at home before a program without an OpenMP team is distributed. It is about eight times
 /// as long as moving a page there and back takes.
 const DELAY_PER_PAGE: Micros = 250;
@@ -38,6 +42,10 @@ pub(super) struct Schedule {
     pub(super) is_short_of_memory: bool,
     /// The latest process that could have been distributed, and since when.
     candidate_since: Option<(Pid, Micros)>,
+    /// When the threads were last distributed.
+    distributed_at: Micros,
+    /// The duration of the stay after the latest gather.
+    latest_stay: Micros,
 }
 
 impl Schedule {
@@ -83,17 +91,20 @@ impl Schedule {
     }
 
     /// Postpones `stay_until` if it has passed, but process `pid` has not run at home long enough.
+    /// Returns whether it has done so.
     pub(super) fn extend_stay_if_too_short(
         &mut self,
         tree: &ProcessTree,
         pid: Pid,
         options: &HomeOptions,
-    ) {
-        if now() >= self.stay_until {
-            let delay = self.remaining_delay(tree, pid, options);
-            // The delay changes with the size of the process, so it is computed again soon.
-            self.stay_until = now() + delay.min(REPORT_PERIOD_MAX);
+    ) -> bool {
+        if now() < self.stay_until {
+            return false;
         }
+        let delay = self.remaining_delay(tree, pid, options);
+        // The delay changes with the size of the process, so it is computed again soon.
+        self.stay_until = now() + delay.min(REPORT_PERIOD_MAX);
+        delay > 0
     }
 
     /// Returns how much longer process `pid` should run on this host alone, before its threads are
@@ -130,9 +141,18 @@ impl Schedule {
         self.check_at = self.check_at.min(self.stay_until).min(time);
     }
 
-    /// Keeps the threads at home for a while, after gathering them has taken `duration`.
-    pub(super) fn on_gathered(&mut self, duration: Micros) {
-        let stay = STAY_MIN.max(STAY_FACTOR * duration);
+    pub(super) fn on_distributed(&mut self) {
+        self.distributed_at = now();
+    }
+
+    /// Keeps the threads at home for a while, after a gather that has begun at `start`.
+    pub(super) fn on_gathered(&mut self, start: Micros, options: &HomeOptions) {
+        let mut stay = STAY_MIN.max(STAY_FACTOR * (now() - start));
+        let was_brief = start < self.distributed_at + USEFUL_DISTRIBUTION;
+        if was_brief && !options.always_distributes {
+            stay = stay.max(REPEATED_STAY_MAX.min(2 * self.latest_stay));
+        }
+        self.latest_stay = stay;
         self.stay_until = self.stay_until.max(now() + stay);
     }
 }

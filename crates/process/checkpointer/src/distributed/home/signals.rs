@@ -14,9 +14,11 @@
 use std::ops::{Range, RangeInclusive};
 
 use libc::*;
-use plurix_coherence::{Claim, Micros, Pages};
+use plurix_coherence::Micros;
 
-use super::{ALL_SIGNALS, Home, NO_SIGNAL};
+use super::deputy::Deputies;
+use super::thread::Thread;
+use super::{ALL_SIGNALS, NO_SIGNAL};
 use crate::arch::{self, Registers, signal_frame, stub};
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
@@ -24,7 +26,7 @@ use crate::procfs;
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
-use crate::tracer::{Batch, Host, ProcessTree, RESERVED, Tracee};
+use crate::tracer::{Batch, ProcessTree, RESERVED, Tracee};
 
 /// The signals that stop a process by default.
 pub(super) const STOP_SIGNALS: RangeInclusive<i32> = SIGSTOP..=SIGTTOU;
@@ -74,11 +76,11 @@ struct Pending {
 
 /// What decides in one pause whether the threads are gathered for their signals.
 #[derive(Debug, Clone, Copy)]
-struct Conditions {
+pub(super) struct Conditions {
     /// Whether the home has enough memory for all pages.
-    fits_at_home: bool,
+    pub(super) fits_at_home: bool,
     /// Whether this pause follows the previous delivery closely.
-    is_frequent: bool,
+    pub(super) is_frequent: bool,
 }
 
 /// The result of an attempt to deliver signals in place.
@@ -92,7 +94,7 @@ pub(super) enum Handling {
 
 /// What the home does about a [`Pending`] signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Delivery {
+pub(super) enum Delivery {
     /// The kernel acts on the signal while the pages stay on the nodes.
     InPlace,
     Gather,
@@ -171,178 +173,109 @@ pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInf
     Ok(())
 }
 
-impl Home {
-    /// Lets the paused threads enter their signal handlers, or return from them, while the
-    /// program's pages stay on the nodes. `paused_at` is when this pause has begun.
-    ///
-    /// Stops at the first thread for which a gather is necessary, or faster.
-    pub(super) fn deliver_signals(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        paused_at: Micros,
-    ) -> Result<Handling> {
-        let conditions = Conditions {
-            fits_at_home: self.fits_at_home(),
-            is_frequent: paused_at < self.next_delivery_at,
-        };
-        for tid in Vec::from_iter(self.threads.keys().copied()) {
-            if self.deliver_to_thread(tree, host, tid, conditions)? == Handling::NeedsGather {
-                return Ok(Handling::NeedsGather);
-            }
-        }
+/// Bounds the share of the time that is spent in pauses for signals.
+#[derive(Debug, Default)]
+pub(super) struct DeliveryRate {
+    /// A signal before this time counts as frequent, and gathers the threads.
+    next_delivery_at: Micros,
+}
 
-        // A signal before this time counts as frequent, and makes the threads move here. That
-        // bounds the share of the time that is spent in these pauses.
+impl DeliveryRate {
+    /// Returns whether a pause that has begun at `paused_at` follows the previous one closely.
+    pub(super) fn is_frequent(&self, paused_at: Micros) -> bool {
+        paused_at < self.next_delivery_at
+    }
+
+    /// Notes that the deliveries of the pause that has begun at `paused_at` are complete.
+    pub(super) fn on_delivered(&mut self, paused_at: Micros) {
         self.next_delivery_at = now() + DELIVERY_ONE_IN * (now() - paused_at);
-        Ok(Handling::Done)
+    }
+}
+
+/// What a paused thread needs from the kernel before it can continue on its node.
+#[derive(Debug)]
+pub(super) enum Need {
+    Nothing,
+    /// The thread can continue only at home, with all pages.
+    Gather,
+    /// The thread has a signal, which must be delivered in this way.
+    Signal(Delivery),
+    /// The thread is returning from a handler, for which the kernel reads this signal `frame`.
+    LeaveHandler {
+        frame: Range<u64>,
+    },
+}
+
+/// Determines what the paused `thread`, whose id is `tid`, needs. A signal that an instruction has
+/// raised becomes the first of the thread's saved signals, unless it leads to a gather.
+pub(super) fn examine_thread(
+    tree: &mut ProcessTree,
+    tid: Pid,
+    thread: &mut Thread,
+    conditions: Conditions,
+) -> Result<Need> {
+    let registers = ptrace::registers(tid).context(ACTION)?;
+
+    // Prefer a gather for a signal such as SIGSEGV. The faulting instruction is then repeated
+    // at home, where the kernel raises the signal with all of its details.
+    if thread.fault_signal.is_some() && conditions.fits_at_home {
+        return Ok(Need::Gather);
     }
 
-    /// Lets the paused thread `tid` enter the handler of its first pending signal, or return from a
-    /// handler, while the program's pages stay on the nodes. Does nothing if it needs neither.
-    ///
-    /// Returns `NeedsGather`, without delivering anything, if a gather is necessary or faster.
-    fn deliver_to_thread(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        tid: Pid,
-        conditions: Conditions,
-    ) -> Result<Handling> {
-        let tracee = self.deputy(tid);
-        let registers = ptrace::registers(tid).context(ACTION)?;
-        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-
-        // Prefer a gather for a signal such as SIGSEGV. The faulting instruction is then repeated
-        // at home, where the kernel raises the signal with all of its details.
-        if thread.fault_signal.is_some() && conditions.fits_at_home {
-            return Ok(Handling::NeedsGather);
-        }
-
-        // A handler that has interrupted the vDSO returns to code that differs between hosts.
-        if tree.tasks.get(tid).is_in_vdso_signal() {
-            return Ok(Handling::NeedsGather);
-        }
-
-        // A signal that an instruction has raised goes before all others.
-        if let Some(fault) = thread.fault_signal.take() {
-            thread.signals.insert(0, fault);
-        }
-        if let Some(info) = thread.signals.first() {
-            let delivery = Pending::of(tid, info.signal)?.choose_delivery(conditions);
-            return self.deliver_first_signal(tree, host, tid, delivery);
-        }
-
-        if is_leaving_handler(&registers) {
-            // The kernel reads the signal frame, so its pages must be here.
-            let frame = signal_frame::read_by_sigreturn(&registers);
-            self.with_pinned(tree, host, &[frame], |tree| leave_handler(tree, tracee))?;
-        }
-        Ok(Handling::Done)
+    // A handler that has interrupted the vDSO returns to code that differs between hosts.
+    if tree.tasks.get(tid).is_in_vdso_signal() {
+        return Ok(Need::Gather);
     }
 
-    /// Carries out the chosen `delivery` for the first pending signal of the paused thread `tid`.
-    ///
-    /// If that requires a gather, leaves it to the caller, and delivers nothing. Otherwise, the
-    /// signal is delivered or discarded while the pages stay on the nodes.
-    fn deliver_first_signal(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        tid: Pid,
-        delivery: Delivery,
-    ) -> Result<Handling> {
-        let tracee = self.deputy(tid);
-        let remaining_signals = match delivery {
-            Delivery::Gather => return Ok(Handling::NeedsGather),
-            Delivery::GatherWhileFrequent => {
-                let text = "the program's threads return to one station while it handles frequent \
-                            signals";
-                self.warn(host, text.to_owned());
-                return Ok(Handling::NeedsGather);
-            }
-            Delivery::InPlace => {
-                let (first, mut others) = self.take_signals_and_end_wait(tree, tid)?;
-                let arrived_meanwhile = self.enter_handler(tree, host, tracee, first)?;
-                others.extend(arrived_meanwhile);
-                others
-            }
-            Delivery::Discard => {
-                let (_discarded, others) = self.take_signals_and_end_wait(tree, tid)?;
-                let text = "the program ignores signals that would stop it, because its memory \
-                            does not fit on one host";
-                self.warn(host, text.to_owned());
-                others
-            }
-        };
-
-        // The deputy reports these signals again once it is resumed, and each is then delivered in
-        // a pause of its own.
-        queue(tree, tracee, &remaining_signals)?;
-        Ok(Handling::Done)
+    // A signal that an instruction has raised goes before all others.
+    if let Some(fault) = thread.fault_signal.take() {
+        thread.signals.insert(0, fault);
+    }
+    if let Some(info) = thread.signals.first() {
+        let delivery = Pending::of(tid, info.signal)?.choose_delivery(conditions);
+        return Ok(Need::Signal(delivery));
     }
 
-    /// Removes the saved signals of thread `tid`, and returns the first one and the others. A
-    /// signal ends any interrupted call with a timeout, so this also forgets that call's state.
-    fn take_signals_and_end_wait(
-        &mut self,
-        tree: &mut ProcessTree,
-        tid: Pid,
-    ) -> Result<(SignalInfo, Vec<SignalInfo>)> {
-        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        let mut signals = std::mem::take(&mut thread.signals);
-        let first = signals.remove(0);
-        thread.timed_wait = None;
-        tree.tasks.get(tid).timed_wait = None;
-        Ok((first, signals))
+    if is_leaving_handler(&registers) {
+        let frame = signal_frame::read_by_sigreturn(&registers);
+        return Ok(Need::LeaveHandler { frame });
     }
+    Ok(Need::Nothing)
+}
 
-    /// Makes the kernel deliver the signal `info` to the paused thread `tracee`. If the signal has
-    /// a handler, the thread's registers then point to it. The pages for the signal frame are first
-    /// fetched from the nodes. Returns the other signals that have arrived meanwhile.
-    fn enter_handler(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        tracee: Tracee,
-        info: SignalInfo,
-    ) -> Result<Vec<SignalInfo>> {
-        // Ask for the thread's alternate signal stack: argument 1 of `sigaltstack` receives a
-        // `stack_t`.
-        let mut batch = Batch::default();
-        let alternate_stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
-        tree.events.run(tracee, &mut batch)?;
-        let [base, _flags, size]: [u64; 3] = batch.get(alternate_stack);
+/// Removes the saved signals of thread `tid`, and returns the first one and the others. A
+/// signal ends any interrupted call with a timeout, so this also forgets that call's state.
+pub(super) fn take_signals_and_end_wait(
+    tree: &mut ProcessTree,
+    tid: Pid,
+    deputies: &mut Deputies,
+) -> Result<(SignalInfo, Vec<SignalInfo>)> {
+    let thread = deputies.thread(tid).ok_or(Error::Gone)?;
+    let mut signals = std::mem::take(&mut thread.signals);
+    let first = signals.remove(0);
+    thread.timed_wait = None;
+    tree.tasks.get(tid).timed_wait = None;
+    Ok((first, signals))
+}
 
-        // The kernel writes the frame below the stack pointer, or at the top of the alternate
-        // stack. Pinning both avoids having to know which.
-        let registers = ptrace::registers(tracee.tid).context(ACTION)?;
-        let frames = [registers.stack_pointer(), base + size].map(signal_frame::written_below);
-        self.with_pinned(tree, host, &frames, |tree| {
-            inject_signal(tree, tracee, registers, info)
-        })
-    }
+/// Returns the registers of the paused thread `tracee`, and the addresses at which the kernel may
+/// write a signal frame for it.
+pub(super) fn locate_frames(
+    tree: &mut ProcessTree,
+    tracee: Tracee,
+) -> Result<(Registers, [Range<u64>; 2])> {
+    // Ask for the thread's alternate signal stack: argument 1 of `sigaltstack` receives a
+    // `stack_t`.
+    let mut batch = Batch::default();
+    let alternate_stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
+    tree.events.run(tracee, &mut batch)?;
+    let [base, _flags, size]: [u64; 3] = batch.get(alternate_stack);
 
-    /// Fetches the pages of the address `ranges` from the nodes into the original process, and
-    /// keeps them there (*pins* them) while `action` runs, so that the kernel can read and write
-    /// them. Parts that are not mapped are skipped.
-    fn with_pinned<T>(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-        ranges: &[Range<u64>],
-        action: impl FnOnce(&mut ProcessTree) -> Result<T>,
-    ) -> Result<T> {
-        let mapped = ranges
-            .iter()
-            .flat_map(|it| self.memory.layout.within(it.clone()));
-        let pages = mapped.flat_map(Pages::covering);
-        let pin = self.cache.pin(pages.map(|it| (it, Claim::Write)));
-        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
-        let result = action(tree);
-        self.cache.unpin(pin);
-        result
-    }
+    // The kernel writes the frame below the stack pointer, or at the top of the alternate
+    // stack. Pinning both avoids having to know which.
+    let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    let frames = [registers.stack_pointer(), base + size].map(signal_frame::written_below);
+    Ok((registers, frames))
 }
 
 /// Makes the kernel deliver the signal `info` to the stopped thread `tracee`, as if it had these
@@ -350,7 +283,7 @@ impl Home {
 /// program's pages are on other hosts.
 ///
 /// Returns the other signals that have arrived meanwhile, which the caller must queue again.
-fn inject_signal(
+pub(super) fn inject_signal(
     tree: &mut ProcessTree,
     tracee: Tracee,
     registers: Registers,
@@ -412,7 +345,7 @@ fn is_leaving_handler(registers: &Registers) -> bool {
 /// handler. The thread makes the call from the injected stub, and stops again with the restored
 /// registers before it runs any of the program's code. The signal frame must be in this host's
 /// memory.
-fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
+pub(super) fn leave_handler(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
     let tid = tracee.tid;
     let mut registers = ptrace::registers(tid).context(ACTION)?;
     registers.jump_to_syscall(RESERVED.start + stub::CALL, SYS_rt_sigreturn);

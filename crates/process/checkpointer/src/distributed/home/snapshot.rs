@@ -14,21 +14,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use plurix_coherence::{Contents, Micros, NodeId, Ownership, Pages};
+use plurix_coherence::{Contents, NodeId, Ownership, Pages};
 
 use super::peers::Peers;
-use super::{Home, Phase};
 use crate::RangeSet;
+use crate::distributed::HOME_NODE;
 use crate::distributed::message::ToNode;
-use crate::distributed::{HOME_NODE, now};
 use crate::error::Result;
-use crate::sys::Pid;
-use crate::tracer::{Host, ProcessTree};
 
 /// Number of blocks that node 0 may send before the checkpoint has taken one.
 const WINDOW: usize = 4;
-/// Time after which a paused job stops waiting for reports, so that its caller can send heartbeats.
-const REPORT_WAIT: Micros = 20_000;
 
 /// The pages of a paused process that are on its nodes, as the process addresses them.
 #[derive(Debug, Default)]
@@ -48,15 +43,16 @@ pub struct UploadProgress {
 }
 
 /// One node's part of a snapshot.
-struct NodeShare {
-    addresses: RangeSet,
-    orders: Vec<Vec<u8>>,
+pub(super) struct NodeShare {
+    pub(super) addresses: RangeSet,
+    pub(super) orders: Vec<Vec<u8>>,
 }
 
+/// Which node owns which pages, and the progress of saving those pages for a checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     /// The answers of the frozen nodes.
-    pub(super) owners: BTreeMap<NodeId, Ownership>,
+    owners: BTreeMap<NodeId, Ownership>,
     /// Counts the snapshots, so that late pages of an abandoned one are ignored.
     number: u64,
     /// Whether node 0 has more pages, and the number of other nodes that are still uploading.
@@ -72,9 +68,42 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
+    /// Asks all nodes to freeze their caches and to list their pages. Forgets any earlier answers.
+    pub(super) fn freeze_nodes(&mut self, peers: &mut Peers) -> Result<()> {
+        self.owners.clear();
+        peers.broadcast(|| ToNode::Freeze)
+    }
+
+    /// Stores the answer of `node` to [`freeze_nodes`](Self::freeze_nodes).
+    pub(super) fn on_owned(&mut self, node: NodeId, owned: Ownership) {
+        self.owners.insert(node, owned);
+    }
+
+    pub(super) fn frozen_node_count(&self) -> usize {
+        self.owners.len()
+    }
+
+    /// Returns the number of transfers that the frozen nodes have sent, minus those that they have
+    /// received.
+    pub(super) fn net_sent_transfers(&self) -> i64 {
+        self.owners.values().map(|it| it.in_transit).sum()
+    }
+
+    /// Returns the addresses of the pages that each frozen node owns, indexed by node id.
+    pub(super) fn pages_by_node(&self) -> Vec<RangeSet> {
+        let addresses_of = |ownership: &Ownership| {
+            ownership
+                .pages
+                .iter()
+                .flat_map(|owned| owned.pages.ranges())
+                .collect()
+        };
+        self.owners.values().map(addresses_of).collect()
+    }
+
     /// Starts a snapshot. `shares` is indexed by node id, and has the addresses that each node must
     /// save and the orders for its uploader.
-    fn begin(&mut self, peers: &mut Peers, shares: Vec<NodeShare>) -> Result<()> {
+    pub(super) fn begin(&mut self, peers: &mut Peers, shares: Vec<NodeShare>) -> Result<()> {
         self.number += 1;
 
         // The first share, if any, is node 0's. That node sends its pages here, one block for each
@@ -97,7 +126,7 @@ impl Snapshot {
     }
 
     /// Returns the addresses of the pages that the frozen nodes own, and of the modified ones.
-    fn remote_pages(&self) -> RemotePages {
+    pub(super) fn remote_pages(&self) -> RemotePages {
         // Each entry has the owned pages of one block, and the mask of those that may have changed
         // since the last checkpoint.
         let mut owned = Vec::from_iter(self.owners.values().flat_map(|it| &it.pages));
@@ -122,6 +151,31 @@ impl Snapshot {
 
     pub(super) fn has_orders(&self) -> bool {
         !self.orders.is_empty()
+    }
+
+    /// Returns whether node 0 has not yet sent the end of its pages.
+    pub(super) fn home_node_has_more(&self) -> bool {
+        self.home_node_has_more
+    }
+
+    /// Returns whether pages from node 0 are ready to be taken.
+    pub(super) fn has_pages(&self) -> bool {
+        !self.pages.is_empty()
+    }
+
+    /// Takes the pages that node 0 has sent.
+    pub(super) fn take_pages(&mut self, peers: &mut Peers) -> Result<Vec<Contents>> {
+        // Ask for as many further pages as are taken now, so that few are buffered here.
+        self.request_pages(peers)?;
+        Ok(std::mem::take(&mut self.pages))
+    }
+
+    /// Takes the uploaders' new reports.
+    pub(super) fn take_progress(&mut self) -> UploadProgress {
+        UploadProgress {
+            reports: std::mem::take(&mut self.reports),
+            is_active: self.is_active(),
+        }
     }
 
     /// Keeps the `pages` that node 0 has sent, unless snapshot `number` has been abandoned. `None`
@@ -190,125 +244,5 @@ impl Snapshot {
             peers.broadcast(|| ToNode::EndSnapshot)?;
         }
         Ok(())
-    }
-}
-
-impl Home {
-    /// Stops all transfers of pages, and stores in `snapshot.owners` which pages each node owns, so
-    /// that a checkpoint finds each page exactly once. The threads must be stopped.
-    pub(super) fn freeze(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
-        assert_eq!(
-            self.phase,
-            Phase::Paused,
-            "running threads would move their pages"
-        );
-
-        // A page that is in transit is in no node's list, so ask again until all have arrived.
-        loop {
-            self.freeze_all_caches(tree, host)?;
-            if self.transfers_in_transit() == 0 {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Freezes the original process's cache and those of the nodes, and waits until the event loop
-    /// has stored each node's answer in `snapshot.owners`.
-    fn freeze_all_caches(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
-        self.cache.freeze();
-        self.snapshot.owners.clear();
-        self.peers.broadcast(|| ToNode::Freeze)?;
-        self.serve_until(tree, host, |home| {
-            home.snapshot.owners.len() == home.peers.len()
-        })
-    }
-
-    /// Returns the number of transfers that the frozen caches have sent, minus those that they have
-    /// received.
-    fn transfers_in_transit(&mut self) -> i64 {
-        let nodes_net_sent: i64 = self.snapshot.owners.values().map(|it| it.in_transit).sum();
-        // This cache is already frozen, so the call only reads its count.
-        let own_net_sent = self.cache.freeze().in_transit;
-        nodes_net_sent + own_net_sent
-    }
-
-    /// Returns when a paused job must check again whether its wait for reports is over.
-    pub(super) fn upload_report_deadline(&self) -> Option<Micros> {
-        (self.phase == Phase::Paused && self.snapshot.is_active()).then(|| now() + REPORT_WAIT)
-    }
-
-    /// Returns the pages of process `pid` that the nodes own, if its threads are paused there.
-    pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
-        if self.phase == Phase::Paused && self.memory.pid == pid {
-            self.snapshot.remote_pages()
-        } else {
-            RemotePages::default()
-        }
-    }
-
-    /// Returns the addresses of the pages that each node owned at the latest `freeze`, indexed by
-    /// node id. The list is empty unless the distributed threads are paused.
-    pub(crate) fn pages_by_node(&self) -> Vec<RangeSet> {
-        if self.phase != Phase::Paused {
-            return Vec::new();
-        }
-        let addresses_of = |ownership: &Ownership| {
-            ownership
-                .pages
-                .iter()
-                .flat_map(|owned| owned.pages.ranges())
-                .collect()
-        };
-        self.snapshot.owners.values().map(addresses_of).collect()
-    }
-
-    pub(crate) fn begin_snapshot(&mut self, shares: Vec<(RangeSet, Vec<Vec<u8>>)>) -> Result<()> {
-        let shares = shares
-            .into_iter()
-            .map(|(addresses, orders)| NodeShare { addresses, orders });
-        self.snapshot.begin(&mut self.peers, shares.collect())
-    }
-
-    /// Waits for the next pages of node 0's snapshot. An empty list marks their end.
-    pub(crate) fn read_snapshot(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-    ) -> Result<Vec<Contents>> {
-        if self.snapshot.home_node_has_more {
-            self.serve_until(tree, host, |home| {
-                !home.snapshot.pages.is_empty() || !home.snapshot.home_node_has_more
-            })?;
-        }
-
-        // Ask for as many further pages as are taken now, so that few are buffered here.
-        self.snapshot.request_pages(&mut self.peers)?;
-        Ok(std::mem::take(&mut self.snapshot.pages))
-    }
-
-    /// Takes the uploaders' new reports, and returns them with whether any node is still saving
-    /// pages. If the job is paused, first waits about `REPORT_WAIT` for the snapshot to end.
-    pub(crate) fn read_upload_reports(
-        &mut self,
-        tree: &mut ProcessTree,
-        host: &mut dyn Host,
-    ) -> Result<UploadProgress> {
-        if self.phase == Phase::Paused {
-            // Nothing else runs the event loop while the job is paused. Run it only briefly, so
-            // that the caller can send its heartbeats.
-            let deadline = now() + REPORT_WAIT;
-            self.serve_until(tree, host, |home| {
-                !home.snapshot.is_active() || now() >= deadline
-            })?;
-        }
-        let reports = std::mem::take(&mut self.snapshot.reports);
-        Ok(UploadProgress {
-            reports,
-            is_active: self.snapshot.is_active(),
-        })
-    }
-
-    pub(crate) fn end_snapshot(&mut self) -> Result<()> {
-        self.snapshot.end(&mut self.peers)
     }
 }

@@ -26,19 +26,22 @@
 //! and a *pin* brings their pages from the nodes and keeps them here. A *gather* moves all threads
 //! and pages back to the home.
 
-use plurix_coherence::{Claim, Micros};
+use plurix_coherence::{Cache, Claim, Micros};
 
-use super::delegated_call::{Delegation, Stage};
+use super::delegated_call::{Calls, Delegation, Stage};
+use super::deputy::Deputies;
+use super::memory::Memory;
+use super::peers::Peers;
+use super::stop_requests::{StopReason, StopRequests};
 use super::syscall_plan::{self, BufferContents, Plan};
-use super::{Home, NO_SIGNAL, Phase, StopReason};
+use super::{NO_SIGNAL, Phase};
 use crate::arch::{Registers, SYSCALL_BYTES, stub};
-use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
 use crate::distributed::syscall_buffers::Buffer;
 use crate::distributed::{IMMEDIATELY, earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
-use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK};
+use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, Stop};
 use crate::tracer::{Allocations, ProcessTree, RESERVED};
 
 /// A call that has run for this long is assumed to block, and gives up pages that a node needs.
@@ -52,7 +55,7 @@ pub(super) const ACTION: &str = "execute a system call for a thread";
 
 /// What has become of a call whose deputy an interrupt or a signal has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum InterruptedCall {
+enum InterruptedCall {
     /// The call's result has been handled, and the call no longer needs the stopped deputy.
     Ended,
     /// The call has released its pages, and the deputy stays stopped to continue it later.
@@ -61,82 +64,19 @@ pub(super) enum InterruptedCall {
     ResultPending,
 }
 
-impl Home {
-    /// Advances all delegated system calls. Returns the earliest time that a call waits for.
-    pub(super) fn advance_calls(&mut self, tree: &mut ProcessTree) -> Result<Option<Micros>> {
-        if self.should_free_pages() {
-            // That takes `madvise` calls in the process, which `on_deputy_stopped` makes.
-            self.interrupt_idle_deputy(tree)?;
-        }
-        let mut deadline = None;
-        for tid in Vec::from_iter(self.calls.by_tid.keys().copied()) {
-            deadline = earliest(deadline, self.advance_call(tree, tid)?);
-        }
-        Ok(deadline)
-    }
+/// The parts of the home that a call uses in most of its stages.
+pub(super) struct CallParts<'a> {
+    pub(super) phase: Phase,
+    pub(super) deputies: &'a mut Deputies,
+    /// The address space in which the call executes, and the cache that pins its pages.
+    pub(super) memory: &'a mut Memory,
+    pub(super) cache: &'a mut Cache,
+    /// The nodes, which receive the result and any changed mappings.
+    pub(super) peers: &'a mut Peers,
+    pub(super) stops: &'a mut StopRequests,
+}
 
-    /// Interrupts one deputy that has no system call, if there is such a deputy.
-    fn interrupt_idle_deputy(&mut self, tree: &mut ProcessTree) -> Result<()> {
-        let is_idle = |tid: &Pid| !self.calls.by_tid.contains_key(tid);
-        let idle = self.threads.keys().copied().find(is_idle);
-        if let Some(tid) = idle {
-            self.deputies.try_to_stop(tree, tid)?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether a deputy should free the pages that have moved to the nodes.
-    pub(super) fn should_free_pages(&self) -> bool {
-        self.phase == Phase::Distributed
-            && self.memory.has_much_to_free()
-            && !self.calls.may_change_layout()
-    }
-
-    /// Moves the system call of thread `tid` to its next stage, if it is ready. Returns the time
-    /// that it waits for, if any. The event loop calls this again after every event.
-    ///
-    /// The call's *deputy*, the original thread on this host, must first stop (`Waiting`). The
-    /// pages of the call's buffers are then fetched and retained (`Pinning`), the deputy makes the
-    /// call (`Executing`), and changed mappings are sent to the nodes (`Updating`).
-    fn advance_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<Option<Micros>> {
-        let now = now();
-        let delegation = &self.calls.by_tid[&tid];
-        let is_held_by_stop = self.is_held_by_stop(&delegation.call);
-        let pin = delegation.pin;
-        let has_all_pages = pin.is_none_or(|it| self.cache.is_pinned(it));
-        let is_pin_contended = pin.is_some_and(|it| self.cache.is_pin_contended(it));
-
-        match delegation.stage() {
-            Stage::Waiting { until } if now < until => return Ok(Some(until)),
-            Stage::Waiting { .. } if !is_held_by_stop => {
-                let is_deputy_stopped = self.deputies.try_to_stop(tree, tid)?;
-                if is_deputy_stopped {
-                    self.prepare_call(tree, tid)?;
-                }
-            }
-            // The threads are being stopped, so the call must not retain pages.
-            Stage::Pinning if is_held_by_stop => self.postpone_call(tid, IMMEDIATELY),
-            // The pages have arrived. This executes the call, or finds further buffers.
-            Stage::Pinning if has_all_pages => self.prepare_call(tree, tid)?,
-            Stage::Executing { since } if is_pin_contended => {
-                // A node needs one of the call's pages. A call that runs this long probably blocks,
-                // so it is interrupted, which releases the pages until it is restarted.
-                if now < since + BLOCKING_AFTER {
-                    return Ok(Some(since + BLOCKING_AFTER));
-                }
-                self.deputies.try_to_stop(tree, tid)?;
-            }
-            // The pin has taken the remapped pages from the nodes, and all nodes have confirmed the
-            // new mappings.
-            Stage::Updating { result } if has_all_pages && self.peers.is_layout_confirmed() => {
-                self.finish_call(tid, result)?;
-            }
-            // The call is still waiting for its deputy or for the nodes.
-            _ => {}
-        }
-        Ok(None)
-    }
-
+impl CallParts<'_> {
     /// Returns whether `call` must not start, because the threads are being stopped or are about
     /// to be.
     fn is_held_by_stop(&self, call: &Call) -> bool {
@@ -149,6 +89,96 @@ impl Home {
     fn is_held_by_pending_stop(&self, is_from_vdso: bool) -> bool {
         self.stops.reason.is_some() && !is_from_vdso
     }
+}
+
+impl Calls {
+    /// Advances all delegated system calls. Returns the earliest time that a call waits for.
+    pub(super) fn advance_calls(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tree: &mut ProcessTree,
+    ) -> Result<Option<Micros>> {
+        if self.should_free_pages(parts) {
+            // That takes `madvise` calls in the process, which `on_deputy_stopped` makes.
+            self.interrupt_idle_deputy(parts, tree)?;
+        }
+        let mut deadline = None;
+        for tid in Vec::from_iter(self.by_tid.keys().copied()) {
+            deadline = earliest(deadline, self.advance_call(parts, tree, tid)?);
+        }
+        Ok(deadline)
+    }
+
+    /// Interrupts one deputy that has no system call, if there is such a deputy.
+    fn interrupt_idle_deputy(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tree: &mut ProcessTree,
+    ) -> Result<()> {
+        let is_idle = |tid: &Pid| !self.by_tid.contains_key(tid);
+        let idle = parts.deputies.tids().find(is_idle);
+        if let Some(tid) = idle {
+            parts.deputies.try_to_stop(tree, tid)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a deputy should free the pages that have moved to the nodes.
+    fn should_free_pages(&self, parts: &CallParts<'_>) -> bool {
+        parts.phase == Phase::Distributed
+            && parts.memory.has_much_to_free()
+            && !self.may_change_layout()
+    }
+
+    /// Moves the system call of thread `tid` to its next stage, if it is ready. Returns the time
+    /// that it waits for, if any. The event loop calls this again after every event.
+    ///
+    /// The call's *deputy*, the original thread on this host, must first stop (`Waiting`). The
+    /// pages of the call's buffers are then fetched and retained (`Pinning`), the deputy makes the
+    /// call (`Executing`), and changed mappings are sent to the nodes (`Updating`).
+    fn advance_call(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<Option<Micros>> {
+        let now = now();
+        let delegation = &self.by_tid[&tid];
+        let is_held_by_stop = parts.is_held_by_stop(&delegation.call);
+        let pin = delegation.pin;
+        let has_all_pages = pin.is_none_or(|it| parts.cache.is_pinned(it));
+        let is_pin_contended = pin.is_some_and(|it| parts.cache.is_pin_contended(it));
+
+        match delegation.stage() {
+            Stage::Waiting { until } if now < until => return Ok(Some(until)),
+            Stage::Waiting { .. } if !is_held_by_stop => {
+                let is_deputy_stopped = parts.deputies.try_to_stop(tree, tid)?;
+                if is_deputy_stopped {
+                    self.prepare_call(parts, tree, tid)?;
+                }
+            }
+            // The threads are being stopped, so the call must not retain pages.
+            Stage::Pinning if is_held_by_stop => self.postpone_call(parts.cache, tid, IMMEDIATELY),
+            // The pages have arrived. This executes the call, or finds further buffers.
+            Stage::Pinning if has_all_pages => self.prepare_call(parts, tree, tid)?,
+            Stage::Executing { since } if is_pin_contended => {
+                // A node needs one of the call's pages. A call that runs this long probably blocks,
+                // so it is interrupted, which releases the pages until it is restarted.
+                if now < since + BLOCKING_AFTER {
+                    return Ok(Some(since + BLOCKING_AFTER));
+                }
+                parts.deputies.try_to_stop(tree, tid)?;
+            }
+            // The pin has taken the remapped pages from the nodes, and all nodes have confirmed the
+            // new mappings.
+            Stage::Updating { result } if has_all_pages && parts.peers.is_layout_confirmed() => {
+                self.finish_call(parts, tid, result)?;
+            }
+            // The call is still waiting for its deputy or for the nodes.
+            _ => {}
+        }
+        Ok(None)
+    }
 
     /// Determines which memory the system call of thread `tid` accesses (its *plan*), and starts to
     /// *pin* that memory, which fetches its pages from the nodes and retains them. Executes the
@@ -156,34 +186,39 @@ impl Home {
     ///
     /// `advance_call` calls this again once the pages have arrived. They can contain pointers to
     /// further buffers, so that repeats until the plan no longer changes.
-    fn prepare_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
+    fn prepare_call(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<()> {
         // Without a plan, the threads are about to be stopped, and the call is handled then.
-        let Some(plan) = self.plan_call_or_request_stop(tree, tid)? else {
+        let Some(plan) = self.plan_call_or_request_stop(parts, tree, tid)? else {
             return Ok(());
         };
         if let Some(result) = plan.result {
             // The result is known without executing the call.
-            self.park(tree, tid)?;
-            return self.finish_call(tid, result);
+            parts.deputies.park(tree, tid)?;
+            return self.finish_call(parts, tid, result);
         }
 
-        if self.is_plan_blocked(tid, &plan) {
+        if self.is_plan_blocked(parts.cache, tid, &plan) {
             // Release any pages meanwhile. `advance_call` tries again.
-            if self.calls.by_tid[&tid].pin.is_some() {
-                self.postpone_call(tid, IMMEDIATELY);
+            if self.by_tid[&tid].pin.is_some() {
+                self.postpone_call(parts.cache, tid, IMMEDIATELY);
             }
             return Ok(());
         }
 
         // `delegation.plan` is the previous plan, whose buffers are pinned by now. It is empty for
         // a new call, so a call without buffers executes immediately.
-        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+        let delegation = self.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let are_buffers_pinned = plan.buffers == delegation.plan.buffers;
         delegation.plan = plan;
         if are_buffers_pinned {
-            return self.execute_call(tree, tid);
+            return self.execute_call(parts, tree, tid);
         }
-        delegation.pin_buffers(&mut self.cache, &self.memory.layout);
+        delegation.pin_buffers(parts.cache, &parts.memory.layout);
 
         // The event loop must run again before it sleeps, to send the requests for the pages.
         self.has_work = true;
@@ -193,8 +228,8 @@ impl Home {
     /// Returns whether the `plan` of thread `tid` must wait: for a conflicting `mmap` or the like
     /// of another thread, or for pages in transit that the call replaces, whose old contents would
     /// overwrite the new ones.
-    fn is_plan_blocked(&self, tid: Pid, plan: &Plan) -> bool {
-        self.calls.conflict_with(tid, plan) || self.cache.is_requested(plan.replaced.clone())
+    fn is_plan_blocked(&self, cache: &Cache, tid: Pid, plan: &Plan) -> bool {
+        self.conflict_with(tid, plan) || cache.is_requested(plan.replaced.clone())
     }
 
     /// Returns which memory the system call of thread `tid` accesses, so that it can be fetched
@@ -204,42 +239,52 @@ impl Home {
     /// are then asked to stop, and the call is handled afterwards.
     fn plan_call_or_request_stop(
         &mut self,
+        parts: &mut CallParts<'_>,
         tree: &mut ProcessTree,
         tid: Pid,
     ) -> Result<Option<Plan>> {
-        let delegation = &self.calls.by_tid[&tid];
+        let delegation = &self.by_tid[&tid];
         let registers = delegation.call.registers;
         let number = delegation.number();
 
         // A call that is planned again in `Pinning` has received the buffers of its earlier plan.
         let contents = match delegation.stage {
-            Stage::Pinning => BufferContents::Fetched(self.deputy(tid)),
+            Stage::Pinning => {
+                BufferContents::Fetched(parts.memory.tracee(tid), &delegation.plan.buffers)
+            }
             _ => BufferContents::NotFetched,
         };
         let plan = match number {
             libc::SYS_exit_group => {
                 // With `exiting` set, the process exits once the threads stop, and no page moves.
-                self.stops.exiting = Some(tid);
-                self.request_gather();
+                parts.stops.exiting = Some(tid);
+                parts.stops.request_gather();
                 return Ok(None);
             }
             libc::SYS_rt_sigreturn => {
                 // The call replaces all registers, so it is handled like the delivery of a signal.
-                self.request_stop(StopReason::Signal);
+                parts.stops.add(StopReason::Signal);
                 return Ok(None);
             }
-            libc::SYS_exit => syscall_plan::exit_plan(tree, self.deputy(tid), contents)?,
-            _ => syscall_plan::plan(number, registers.arguments(), contents),
+            libc::SYS_exit => syscall_plan::exit_plan(tree, parts.memory.tracee(tid), contents)?,
+            _ => syscall_plan::plan(
+                number,
+                registers.arguments(),
+                contents,
+                &parts.memory.shared,
+            ),
         };
         let Some(mut plan) = plan else {
             // The threads and all pages move to this host, where the call is repeated.
-            self.request_gather_for_action(syscall_plan::describe(number));
+            parts
+                .stops
+                .request_gather_for_action(syscall_plan::describe(number));
             return Ok(None);
         };
 
         // A profile names each allocation by the callers on the thread's stack, so the top of that
         // stack must be fetched too.
-        if self.options.is_profiling && Allocations::CALLS.contains(&number) {
+        if self.is_profiling && Allocations::CALLS.contains(&number) {
             let stack = Buffer {
                 range: Allocations::stack_range(registers.stack_pointer()),
                 claim: Claim::Read,
@@ -251,10 +296,15 @@ impl Home {
 
     /// Resumes the stopped deputy `tid` to make its call, or to continue it after an interruption.
     /// The call's buffers must be pinned. The result arrives later, as a `ptrace` event.
-    fn execute_call(&mut self, tree: &mut ProcessTree, tid: Pid) -> Result<()> {
-        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+    fn execute_call(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<()> {
+        let delegation = self.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         assert!(
-            delegation.pin.is_none_or(|pin| self.cache.is_pinned(pin)),
+            delegation.pin.is_none_or(|pin| parts.cache.is_pinned(pin)),
             "a system call would access outdated pages"
         );
 
@@ -266,45 +316,100 @@ impl Home {
         }
         delegation.stage = Stage::Executing { since: now() };
 
-        self.restore_timed_wait(tree, tid);
+        parts.deputies.restore_timed_wait(tree, tid);
         tree.tasks.get(tid).is_paused = false;
         tree.tasks.resume(tid, NO_SIGNAL)
-    }
-
-    /// Returns to the tracer its record of the timeout of thread `tid`'s interrupted call, if
-    /// `park` has saved one, so that the call continues with the remaining time.
-    fn restore_timed_wait(&mut self, tree: &mut ProcessTree, tid: Pid) {
-        let thread = self.threads.get_mut(&tid);
-        let saved_wait = thread.and_then(|it| it.timed_wait.take());
-        let task = tree.tasks.get(tid);
-        task.timed_wait = task.timed_wait.or(saved_wait);
     }
 
     /// Returns the system call of thread `tid`, if it has one, to its first stage, and releases the
     /// pages that it has pinned, so that the nodes can have them. `advance_call` plans and pins its
     /// buffers again from the time `until` on.
-    fn postpone_call(&mut self, tid: Pid, until: Micros) {
-        let Some(delegation) = self.calls.by_tid.get_mut(&tid) else {
+    fn postpone_call(&mut self, cache: &mut Cache, tid: Pid, until: Micros) {
+        let Some(delegation) = self.by_tid.get_mut(&tid) else {
             return;
         };
         delegation.stage = Stage::Waiting { until };
         delegation.plan = Plan::default();
-        delegation.replace_pin(&mut self.cache, None);
+        delegation.replace_pin(cache, None);
         self.has_work = true;
     }
 
     /// Removes a call, and releases its pin.
-    pub(super) fn remove_call(&mut self, tid: Pid) -> Option<Delegation> {
-        self.postpone_call(tid, IMMEDIATELY);
-        self.calls.by_tid.remove(&tid)
+    fn remove_call(&mut self, cache: &mut Cache, tid: Pid) -> Option<Delegation> {
+        self.postpone_call(cache, tid, IMMEDIATELY);
+        self.by_tid.remove(&tid)
+    }
+
+    /// Handles a deputy that an interrupt or a signal has stopped at an arbitrary point. Parks the
+    /// deputy, unless it has a system call to start or continue, or all deputies are being stopped
+    /// (`Phase::Pausing`).
+    ///
+    /// A deputy without a call is first used to free the pages that have moved to the nodes.
+    pub(super) fn on_deputy_stopped(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tree: &mut ProcessTree,
+        tid: Pid,
+    ) -> Result<()> {
+        // Keep the stop from making a blocking system call fail with `EINTR`.
+        tree.hide_interruption(parts.memory.tracee(tid))?;
+        tree.tasks.get(tid).is_paused = true;
+
+        match self.by_tid.get(&tid).map(Delegation::stage) {
+            Some(Stage::Executing { .. }) => {
+                let outcome = self.on_call_interrupted(parts, tree, tid)?;
+                if outcome != InterruptedCall::Ended {
+                    return Ok(());
+                }
+            }
+            // The call is about to start, which requires that the deputy stays stopped.
+            Some(Stage::Waiting { .. }) => return Ok(()),
+            // The call waits for pages or for answers from the nodes, and not for the deputy.
+            Some(Stage::Pinning | Stage::Updating { .. }) => {}
+            None if self.should_free_pages(parts) => {
+                let mut batch = parts.memory.take_madvise_calls(parts.cache);
+                tree.events.run(parts.memory.tracee(tid), &mut batch)?;
+            }
+            None => {}
+        }
+
+        // No call needs the deputy now.
+        if parts.phase != Phase::Pausing {
+            parts.deputies.park(tree, tid)?;
+        }
+        Ok(())
+    }
+
+    /// Handles the end of a *deputy*, the stand-in at home for a thread that runs on a node.
+    ///
+    /// If the deputy has executed its thread's `exit` call, removes that thread from its node, and
+    /// wakes the threads that join it. Any other end means that the whole process has died, which
+    /// is reported as `Error::Gone`.
+    pub(super) fn on_deputy_exit(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tid: Pid,
+        stop: Stop,
+    ) -> Result<()> {
+        // This address exists only if the deputy was executing `exit`.
+        let tid_address = self
+            .by_tid
+            .get(&tid)
+            .and_then(Delegation::cleared_tid_address);
+        let (Some(tid_address), Stop::Exited(_)) = (tid_address, stop) else {
+            return Err(Error::Gone);
+        };
+        self.remove_call(parts.cache, tid);
+        parts.deputies.remove_thread(tid, tid_address, parts.peers)
     }
 
     /// Handles deputy `tid`, which an interrupt or a signal has stopped during a call.
     ///
     /// The instruction pointer shows the progress: `CALL` is the system call instruction in the
     /// injected stub, and `RETURN` is directly after it.
-    pub(super) fn on_call_interrupted(
+    fn on_call_interrupted(
         &mut self,
+        parts: &mut CallParts<'_>,
         tree: &mut ProcessTree,
         tid: Pid,
     ) -> Result<InterruptedCall> {
@@ -312,11 +417,11 @@ impl Home {
         let address = registers.instruction_pointer();
         if address != CALL && address != RETURN {
             // The deputy is further on in the stub, so the call has returned.
-            self.on_call_result(tree, tid, stub::call_result(&registers))?;
+            self.on_call_result(parts, tree, tid, stub::call_result(&registers))?;
             return Ok(InterruptedCall::Ended);
         }
 
-        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+        let delegation = self.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
         let is_unfinished = if address == CALL {
             // The call has not begun.
             true
@@ -328,7 +433,7 @@ impl Home {
             registers.is_restarting()
         };
         if is_unfinished {
-            self.postpone_call(tid, now() + BACKOFF);
+            self.postpone_call(parts.cache, tid, now() + BACKOFF);
             return Ok(InterruptedCall::Postponed);
         }
 
@@ -337,7 +442,7 @@ impl Home {
         tree.tasks.get(tid).is_paused = false;
 
         // It soon stops anyway, so mark it as interrupted, which prevents a further interrupt.
-        self.deputies.interrupted.insert(tid);
+        parts.deputies.expect_stop(tid);
         tree.tasks.resume(tid, NO_SIGNAL)?;
         Ok(InterruptedCall::ResultPending)
     }
@@ -347,11 +452,12 @@ impl Home {
     /// if the call may have changed the mappings.
     pub(super) fn on_call_result(
         &mut self,
+        parts: &mut CallParts<'_>,
         tree: &mut ProcessTree,
         tid: Pid,
         result: i64,
     ) -> Result<()> {
-        let delegation = self.calls.by_tid.get(&tid).ok_or(Error::Gone)?;
+        let delegation = self.by_tid.get(&tid).ok_or(Error::Gone)?;
 
         // A profile must attribute an allocation to the program's code, and not to the injected
         // stub that has made the call.
@@ -360,19 +466,19 @@ impl Home {
                 .set_caller(result as u64, delegation.call.registers);
         }
 
-        if delegation.has_opened_proc_mem(self.memory.pid, result) {
+        if delegation.has_opened_proc_mem(parts.memory.pid, result) {
             // Accesses through `/proc/PID/mem` would miss the pages on the nodes, so all threads
             // and pages must move to this host.
-            self.request_gather();
-            self.finish_call(tid, result)
+            parts.stops.request_gather();
+            self.finish_call(parts, tid, result)
         } else if delegation.bytes_written > 0 {
             // This was the rest of an interrupted `write`. Return the total, even if the rest
             // failed.
-            self.finish_call(tid, delegation.bytes_written + result.max(0))
+            self.finish_call(parts, tid, delegation.bytes_written + result.max(0))
         } else if delegation.plan.changes_layout {
-            self.update_layout(tid, result)
+            self.update_layout(parts, tid, result)
         } else {
-            self.finish_call(tid, result)
+            self.finish_call(parts, tid, result)
         }
     }
 
@@ -381,41 +487,45 @@ impl Home {
     /// pages that the call has mapped, unmapped or replaced.
     ///
     /// The thread gets its `result` from `advance_call`, once both are complete.
-    fn update_layout(&mut self, tid: Pid, result: i64) -> Result<()> {
-        let delegation = self.calls.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-        let layout = Layout::read(self.memory.pid, &self.memory.vdso)?;
-        let changes = self.memory.layout.changes(&layout);
+    fn update_layout(&mut self, parts: &mut CallParts<'_>, tid: Pid, result: i64) -> Result<()> {
+        let delegation = self.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
+        let layout = parts.memory.read_layout()?;
+        let changes = parts.memory.layout.changes(&layout);
 
-        let remapped = self.memory.layout.mapped_or_unmapped_by(&changes);
+        let remapped = parts.memory.layout.mapped_or_unmapped_by(&changes);
         let outdated = remapped.into_iter().chain(delegation.replaced(result));
 
         // `not_exclusive` selects the pages that a node owns or has a copy of. A pin with
         // `Claim::Discard` takes them from the nodes without their old contents.
-        let on_nodes = Vec::from_iter(outdated.flat_map(|range| self.cache.not_exclusive(range)));
+        let on_nodes = Vec::from_iter(outdated.flat_map(|range| parts.cache.not_exclusive(range)));
         let claims = on_nodes.into_iter().map(|it| (it, Claim::Discard));
-        let pin = self.cache.pin(claims);
-        delegation.replace_pin(&mut self.cache, Some(pin));
+        let pin = parts.cache.pin(claims);
+        delegation.replace_pin(parts.cache, Some(pin));
 
         delegation.stage = Stage::Updating { result };
-        self.memory.layout = layout;
-        self.peers.broadcast_layout(changes)
+        parts.memory.layout = layout;
+        parts.peers.broadcast_layout(changes)
     }
 
     /// Ends the system call that the original process has executed for thread `tid`, and sends the
     /// `result` to the thread's node. The result is also stored, in case the thread is stopped
     /// before it receives that message.
-    fn finish_call(&mut self, tid: Pid, result: i64) -> Result<()> {
-        let is_from_vdso = self.remove_call(tid).is_some_and(|it| it.call.is_from_vdso);
-        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+    fn finish_call(&mut self, parts: &mut CallParts<'_>, tid: Pid, result: i64) -> Result<()> {
+        let is_from_vdso = self
+            .remove_call(parts.cache, tid)
+            .is_some_and(|it| it.call.is_from_vdso);
+        let thread = parts.deputies.thread(tid).ok_or(Error::Gone)?;
         thread.result = Some(result);
         thread.timed_wait = None;
         let node = thread.node;
 
-        if self.is_held_by_pending_stop(is_from_vdso) {
+        // The result may tell the thread that a mapped file has changed.
+        parts.stops.request_gather_if_changed(&parts.memory.shared);
+        if parts.is_held_by_pending_stop(is_from_vdso) {
             // The thread gets the stored result when it is stopped.
             return Ok(());
         }
-        self.peers.send(node, ToNode::Return(tid, result))
+        parts.peers.send(node, ToNode::Return(tid, result))
     }
 
     /// Abandons the system call, if any, that the stopped *deputy* `tid` (the original thread) is
@@ -424,14 +534,18 @@ impl Home {
     /// If the kernel has interrupted the call, returns its `-ERESTART*` code, which the caller
     /// stores in the thread's registers. Returns `None` for a call that has not begun and is simply
     /// repeated, and for a partial `write`, whose byte count becomes the thread's result.
-    pub(super) fn cancel_call(&mut self, tid: Pid) -> Result<Option<i64>> {
-        let Some(delegation) = self.remove_call(tid) else {
+    pub(super) fn cancel_call(
+        &mut self,
+        parts: &mut CallParts<'_>,
+        tid: Pid,
+    ) -> Result<Option<i64>> {
+        let Some(delegation) = self.remove_call(parts.cache, tid) else {
             return Ok(None);
         };
 
         // Repeating a partial `write` would duplicate its data, so it returns a short count.
         if delegation.bytes_written > 0 {
-            if let Some(thread) = self.threads.get_mut(&tid) {
+            if let Some(thread) = parts.deputies.thread(tid) {
                 thread.result = Some(delegation.bytes_written);
             }
             return Ok(None);

@@ -13,6 +13,8 @@ use libc::*;
 
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::shared_mappings::SharedMappings;
+use super::socket_calls;
 use super::syscall_delegation::ACTION;
 use crate::PAGE_BYTES;
 use crate::arch::legacy_syscalls;
@@ -46,21 +48,26 @@ const THREAD_OPTIONS: c_int =
 
 /// Whether the buffers of a call that are known so far can be read, to follow the pointers in them.
 #[derive(Clone, Copy)]
-pub(super) enum BufferContents {
+pub(super) enum BufferContents<'a> {
     /// The buffers may still be on the nodes. The call is planned again once they have arrived.
     NotFetched,
-    /// The buffers can be read through this deputy.
-    Fetched(Tracee),
+    /// These buffers, of the call's previous plan, can be read through this deputy.
+    Fetched(Tracee, &'a [Buffer]),
 }
 
-impl BufferContents {
-    /// Reads a value from a buffer. Returns `None` if the buffers have not been fetched, or if
+impl BufferContents<'_> {
+    /// Reads a value from a buffer. Returns `None` if that buffer has not been fetched, or if
     /// `address` is invalid, which the kernel reports itself.
-    fn read<T: FromBytes + IntoBytes>(self, address: u64) -> Option<T> {
-        match self {
-            Self::NotFetched => None,
-            Self::Fetched(deputy) => deputy.read(address).ok(),
+    pub(super) fn read<T: FromBytes + IntoBytes>(self, address: u64) -> Option<T> {
+        let Self::Fetched(deputy, buffers) = self else {
+            return None;
+        };
+        let end = address.checked_add(size_of::<T>() as u64)?;
+        let has_value = |it: &Buffer| it.range.start <= address && end <= it.range.end;
+        if !buffers.iter().any(has_value) {
+            return None;
         }
+        deputy.read(address).ok()
     }
 }
 
@@ -103,17 +110,23 @@ impl Plan {
 ///
 /// Some buffers contain pointers to further ones. The caller therefore fetches the buffers of the
 /// plan, and asks again with their `contents`.
-pub(super) fn plan(number: c_long, arguments: [u64; 6], contents: BufferContents) -> Option<Plan> {
+pub(super) fn plan(
+    number: c_long,
+    arguments: [u64; 6],
+    contents: BufferContents<'_>,
+    shared: &SharedMappings,
+) -> Option<Plan> {
     if matches!(
         number,
         SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk | SYS_mremap | SYS_madvise
     ) {
-        return mapping_plan(number, arguments);
+        return mapping_plan(number, arguments, shared);
     }
     // A legacy call, such as `open`, accesses the same memory as its portable form.
     let portable = legacy_syscalls::to_portable(&Syscall::new(number, arguments));
     let buffers = file_buffers(portable.number, portable.arguments, contents)
         .or_else(|| thread_buffers(number, arguments, contents))
+        .or_else(|| socket_calls::buffers(number, arguments, contents))
         .or_else(|| legacy_syscalls::buffers(number, arguments))?;
     Some(Plan {
         buffers,
@@ -123,8 +136,8 @@ pub(super) fn plan(number: c_long, arguments: [u64; 6], contents: BufferContents
 
 /// Returns what a system call that concerns mappings needs while the threads are distributed: the
 /// buffers to fetch from the nodes, and the pages whose contents it replaces. Returns `None` if the
-/// nodes cannot mirror its effect, as for a shared mapping.
-fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
+/// nodes cannot mirror its effect, as for a new or existing `shared` mapping.
+fn mapping_plan(number: c_long, arguments: [u64; 6], shared: &SharedMappings) -> Option<Plan> {
     // The third argument is `advice` only for `madvise`, and the fourth is `flags` only for `mmap`
     // and `mremap`.
     let [address, length, advice, flags, ..] = arguments;
@@ -133,7 +146,10 @@ fn mapping_plan(number: c_long, arguments: [u64; 6]) -> Option<Plan> {
     // only a replacement in place must be listed.
     let none_replaced = 0..0;
     let pages = whole_pages(address..address.saturating_add(length));
+    // `mremap` with a length of zero duplicates a shared mapping.
+    let is_shared = shared.overlaps(address..address.saturating_add(length.max(1)));
     Some(match number {
+        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_mremap if is_shared => return None,
         SYS_mmap if flags & (MAP_SHARED | MAP_GROWSDOWN) != 0 => return None,
         SYS_mmap if flags & MAP_FIXED != 0 => Plan::remapping(vec![], pages),
         SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk => Plan::remapping(vec![], none_replaced),
@@ -169,7 +185,7 @@ fn madvise_plan(advice: c_int, pages: Range<u64>) -> Option<Plan> {
 pub(super) fn exit_plan(
     tree: &mut ProcessTree,
     tracee: Tracee,
-    contents: BufferContents,
+    contents: BufferContents<'_>,
 ) -> Result<Option<Plan>> {
     let addresses = query_exit_addresses(tree, tracee)?;
     let head = addresses.robust_list_head;
@@ -222,8 +238,8 @@ fn query_exit_addresses(tree: &mut ProcessTree, tracee: Tracee) -> Result<ExitAd
 /// Returns the memory of a call such as `readv`: the `array` of `count` iovecs, and the buffers
 /// that they point to, which the kernel `reads` or `writes` according to `access`. Those buffers
 /// are known only once the `contents` of the array have been fetched.
-fn iovec_buffers(
-    contents: BufferContents,
+pub(super) fn iovec_buffers(
+    contents: BufferContents<'_>,
     array: u64,
     count: u64,
     access: fn(u64, u64) -> Buffer,
@@ -245,7 +261,7 @@ fn iovec_buffers(
 fn file_buffers(
     number: c_long,
     arguments: [u64; 6],
-    contents: BufferContents,
+    contents: BufferContents<'_>,
 ) -> Option<Vec<Buffer>> {
     let [a, b, c, d, e, _] = arguments;
     Some(match number {
@@ -281,6 +297,8 @@ fn file_buffers(
         SYS_ioctl if matches!(b, TCGETS | TCGETS2 | TIOCGWINSZ | FIONREAD) => {
             vec![writes(c, size_of::<termios>() as u64)]
         }
+        SYS_ioctl if matches!(b, FIOCLEX | FIONCLEX) => vec![],
+        SYS_ioctl if b == FIONBIO => vec![reads(c, INT)],
         SYS_ppoll => vec![
             writes(a, b.saturating_mul(POLLFD)),
             writes(c, TIMESPEC),
@@ -298,14 +316,14 @@ fn file_buffers(
 /// writes, which must be fetched from the nodes before the call is executed for a distributed
 /// thread. Returns `None` for a call that is not listed, or that creates a process.
 ///
-/// The arguments are named `a` to `d`, in the order of the manual page. Pointers in buffers are
+/// The arguments are named `a` to `e`, in the order of the manual page. Pointers in buffers are
 /// followed only once their `contents` have been fetched.
 fn thread_buffers(
     number: c_long,
     arguments: [u64; 6],
-    contents: BufferContents,
+    contents: BufferContents<'_>,
 ) -> Option<Vec<Buffer>> {
-    let [a, b, c, d, ..] = arguments;
+    let [a, b, c, d, e, _] = arguments;
     // Whether `clone` with these flags creates an ordinary thread, as `pthread_create` does.
     let is_thread = |flags: u64| flags & !(THREAD_OPTIONS as u64) == THREAD as u64;
     Some(match number {
@@ -329,6 +347,12 @@ fn thread_buffers(
         | SYS_tgkill
         | SYS_mlock
         | SYS_munlock => vec![],
+        // A node delegates only the calls on a futex that other processes may use.
+        SYS_futex => match b as c_int & FUTEX_CMD_MASK {
+            FUTEX_WAIT | FUTEX_WAIT_BITSET => vec![reads(a, INT), reads(d, TIMESPEC)],
+            FUTEX_WAKE | FUTEX_WAKE_BITSET => vec![],
+            _ => return None,
+        },
         SYS_clone if is_thread(a) => CLONE_TID_ARGUMENTS
             .map(|index| writes(arguments[index], INT))
             .into(),
@@ -367,6 +391,8 @@ fn thread_buffers(
         SYS_sched_getaffinity => vec![writes(c, b)],
         SYS_sched_setaffinity => vec![reads(c, b)],
         SYS_sched_getparam => vec![writes(b, INT)],
+        // The policy is only a hint, and applies only at home. The mask has `e` bits, in words.
+        SYS_mbind => vec![reads(d, e.div_ceil(64).saturating_mul(8))],
         SYS_getrandom => vec![writes(a, b)],
         SYS_uname => vec![writes(a, size_of::<utsname>() as u64)],
         SYS_sysinfo => vec![writes(a, size_of::<sysinfo>() as u64)],
@@ -383,11 +409,11 @@ pub(super) fn describe(number: c_long) -> String {
         _ if legacy_syscalls::FORK_CALLS.contains(&number) => "starts a child process",
         SYS_execve | SYS_execveat => "executes another program",
         SYS_mmap => "maps memory with MAP_SHARED or MAP_GROWSDOWN",
+        SYS_munmap | SYS_mprotect | SYS_mremap => "changes a shared mapping, or moves a mapping",
         SYS_exit => "ends its main thread, or a thread that holds a robust mutex",
         SYS_timer_create..=SYS_timer_delete | SYS_getitimer | SYS_setitimer => "uses a timer",
-        SYS_socket | SYS_socketpair | SYS_bind | SYS_listen | SYS_accept | SYS_connect
-        | SYS_sendto | SYS_recvfrom | SYS_sendmsg | SYS_recvmsg | SYS_shutdown
-        | SYS_getsockname | SYS_getpeername | SYS_setsockopt | SYS_getsockopt => "uses a socket",
+        SYS_sendto | SYS_recvfrom | SYS_sendmsg | SYS_recvmsg => "uses MSG_WAITALL or MSG_ZEROCOPY",
+        SYS_setsockopt | SYS_getsockopt => "uses a rare socket option",
         _ => return format!("makes system call {number}"),
     }
     .to_owned()

@@ -7,21 +7,18 @@
 //! its waiters from all nodes. The *team* is the set of the program's OpenMP threads.
 
 use libc::*;
-use plurix_coherence::{Access, Claim, Fault, Futex, FutexCommand, Micros, Outcome, Pages};
+use plurix_coherence::{Access, Cache, Claim, Fault, Futex, Futexes, Micros, Outcome, Pages};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::Node;
-use super::thread::State;
-use crate::distributed::message::{Body, Call};
+use super::shadow::Shadow;
+use super::thread::Thread;
 use crate::distributed::{now, openmp};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::sys::Pid;
 
 const SECOND: i128 = 1_000_000_000;
 /// The operation of `preload.c` that waits at a barrier. The kernel rejects it.
 const FUTEX_BARRIER: i32 = 64;
-/// This much of a futex wait counts as communication. A thread that waits longer is idle.
-const LATENCY_MAX: Micros = 1000;
 
 /// What a system call does on the node.
 pub(super) enum Step {
@@ -30,7 +27,7 @@ pub(super) enum Step {
     /// The call ends when the wait queues resume the thread.
     Wait,
     /// The thread's deputy executes the call.
-    Delegate(Box<Call>),
+    Delegate,
     /// The call must be evaluated again once this page is cached.
     Fetch(Fault),
     /// The call has succeeded, but the thread continues only in the next round.
@@ -86,6 +83,14 @@ fn step_for_team_word(index: usize) -> Step {
     }
 }
 
+/// Returns whether other processes may use the futex of `operation`, so that only the home's kernel
+/// can queue its waiters. `protection` is that of its page on this node. A shared mapping is either
+/// absent there, or read-only.
+fn may_be_shared_with_processes(protection: Option<i32>, operation: u64) -> bool {
+    let is_private = operation as i32 & FUTEX_PRIVATE_FLAG != 0;
+    protection.is_none() || (protection == Some(PROT_READ) && !is_private)
+}
+
 /// Converts the two fields of a `timespec` to nanoseconds. Returns `None` if they are invalid.
 fn to_nanoseconds(fields: [i64; 2]) -> Option<i128> {
     let [seconds, nanoseconds] = fields.map(i128::from);
@@ -93,21 +98,66 @@ fn to_nanoseconds(fields: [i64; 2]) -> Option<i128> {
     is_valid.then_some(seconds * SECOND + nanoseconds)
 }
 
-impl Node {
-    /// Emulates a `futex(2)` call with these `arguments`, using wait queues that span all nodes,
-    /// and returns how the call proceeds. The program knows the calling thread as `id`, and `tid`
-    /// is the local thread that executes it.
+/// Returns `None` if this node can read `address`, an argument of a futex call of thread `tid`.
+/// Otherwise, returns what that call does instead: it fails with `EFAULT` if the program may
+/// not read the address, and else first fetches the page. Only the home can read an address that
+/// the nodes do not mirror.
+fn fail_or_fetch_unless_readable(
+    tid: Pid,
+    address: u64,
+    shadow: &Shadow,
+    cache: &Cache,
+) -> Option<Step> {
+    match shadow.layout.protection(address) {
+        None => return Some(Step::Unsupported),
+        Some(PROT_NONE) => return Some(Step::fail(EFAULT)),
+        Some(_) => {}
+    }
+    let fault = Fault {
+        thread: tid,
+        address,
+        access: Access::Read,
+    };
+    (!cache.is_mapped(address, Access::Read)).then_some(Step::Fetch(fault))
+}
+
+/// Emulates the futex calls of one node's threads.
+#[derive(Debug)]
+pub(super) struct FutexEmulator {
+    /// This node's part of the wait queues. They start afresh in each round.
+    pub(super) queues: Futexes,
+    /// By how many nanoseconds the program's monotonic clock is ahead of the companion's.
+    clock_shift: i64,
+}
+
+impl FutexEmulator {
+    pub(super) fn new(clock_shift: i64) -> Self {
+        Self {
+            queues: Futexes::default(),
+            clock_shift,
+        }
+    }
+
+    /// Emulates the `futex(2)` call in the registers of the stopped `thread`, using wait queues
+    /// that span all nodes, and returns how the call proceeds. `tid` is the local thread that
+    /// executes `thread`.
     ///
     /// Besides waits and wake-ups, this handles the preloaded library's special calls: the
     /// operation `FUTEX_BARRIER`, and calls on the words through which the team synchronizes.
-    pub(super) fn futex(&mut self, tid: Pid, id: Pid, arguments: [u64; 6]) -> Result<Step> {
-        let [address, operation, value, _, _, bitset_argument] = arguments;
+    pub(super) fn emulate(
+        &mut self,
+        tid: Pid,
+        thread: &mut Thread,
+        shadow: &Shadow,
+        cache: &mut Cache,
+    ) -> Result<Step> {
+        let [address, operation, value, _, _, bitset_argument] = thread.registers.arguments();
         let command = command_of(operation);
 
         // This is no Linux operation. The preloaded library uses it to wait at a barrier.
         if command == FUTEX_BARRIER {
             let thread_count = value as u32 as usize;
-            self.futexes.arrive(id, address, thread_count, now());
+            self.queues.arrive(thread.id, address, thread_count, now());
             return Ok(Step::Wait);
         }
 
@@ -122,41 +172,60 @@ impl Node {
             return Ok(step_for_team_word(word));
         }
 
+        if may_be_shared_with_processes(shadow.layout.protection(address), operation) {
+            return Ok(Step::Delegate);
+        }
+
         // This is an ordinary futex, so make the kernel's checks.
         if bitset == 0 || !address.is_multiple_of(size_of::<u32>() as u64) {
             return Ok(Step::fail(EINVAL));
         }
         if matches!(command, FUTEX_WAIT | FUTEX_WAIT_BITSET) {
-            return self.futex_wait(tid, id, arguments, bitset);
+            return self.wait(tid, thread, bitset, shadow, cache);
         }
-        self.futex_wake(id, Futex { address, bitset }, value as i32)
+        let futex = Futex { address, bitset };
+        self.wake(thread.id, futex, value as i32, shadow, cache)
     }
 
     /// Emulates a `FUTEX_WAKE` of the program's thread `id`, for up to `count` waiters on any node.
-    fn futex_wake(&mut self, id: Pid, futex: Futex, count: i32) -> Result<Step> {
+    fn wake(
+        &mut self,
+        id: Pid,
+        futex: Futex,
+        count: i32,
+        shadow: &Shadow,
+        cache: &mut Cache,
+    ) -> Result<Step> {
         // As in Linux, a wake-up with a count below one still wakes one waiter.
         let count = count.max(1) as usize;
 
         // A thread that wakes several others has probably completed a barrier. The cache's
         // heuristics, and any recording of page accesses, start a new interval there.
         if count > 1 {
-            self.cache.on_barrier();
-            self.shadow.record_barrier()?;
+            cache.on_barrier();
+            shadow.record_barrier()?;
         }
 
         // The waking thread waits too, until the number of woken threads is known.
-        self.futexes.wake(id, futex, count);
+        self.queues.wake(id, futex, count);
         Ok(Step::Wait)
     }
 
     /// Emulates `FUTEX_WAIT` and `FUTEX_WAIT_BITSET`, with the kernel's checks: queues the caller
-    /// if the futex word has the expected value. The program knows the calling thread as `id`, and
-    /// `tid` is the local thread that executes it.
+    /// if the futex word has the expected value. `tid` is the local thread that executes the
+    /// calling `thread`.
     ///
     /// If a page of the arguments is not cached, returns `Step::Fetch`, and the call is evaluated
     /// again once that page has arrived.
-    fn futex_wait(&mut self, tid: Pid, id: Pid, arguments: [u64; 6], bitset: u32) -> Result<Step> {
-        let [address, operation, expected, timeout_address, ..] = arguments;
+    fn wait(
+        &mut self,
+        tid: Pid,
+        thread: &mut Thread,
+        bitset: u32,
+        shadow: &Shadow,
+        cache: &mut Cache,
+    ) -> Result<Step> {
+        let [address, operation, expected, timeout_address, ..] = thread.registers.arguments();
         let has_timeout = timeout_address != 0;
 
         // The `timespec` may span two pages, so check both of its ends.
@@ -167,7 +236,7 @@ impl Node {
             &[address]
         };
         for &byte_address in must_be_readable {
-            if let Some(step) = self.fail_or_fetch_unless_readable(tid, byte_address) {
+            if let Some(step) = fail_or_fetch_unless_readable(tid, byte_address, shadow, cache) {
                 return Ok(step);
             }
         }
@@ -175,116 +244,24 @@ impl Node {
         // Validate the timeout, and then compare the futex word, in the kernel's order.
         let mut timeout_nanoseconds = None;
         if has_timeout {
-            let Some(nanoseconds) = to_nanoseconds(self.shadow.peek(timeout_address)?) else {
+            let Some(nanoseconds) = to_nanoseconds(shadow.peek(timeout_address)?) else {
                 return Ok(Step::fail(EINVAL));
             };
             timeout_nanoseconds = Some(nanoseconds);
         }
-        if self.shadow.peek::<u32>(address)? != expected as u32 {
+        if shadow.peek::<u32>(address)? != expected as u32 {
             return Ok(Step::fail(EAGAIN));
         }
         let remaining =
             timeout_nanoseconds.map(|it| remaining_time(it, operation as i32, self.clock_shift));
-        let deadline = self.threads.get(tid)?.begin_or_continue_wait(remaining);
+        let deadline = thread.begin_or_continue_wait(remaining);
 
         // Pin the word's page on this node, so that no other node can change the word and miss this
         // waiter with its wake-up. `run_futex_commands` unpins it once the waiter is queued.
-        let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
-        self.futexes
-            .wait(id, Futex { address, bitset }, deadline, pin);
+        let pin = cache.pin([(Pages::at(address), Claim::Read)]);
+        self.queues
+            .wait(thread.id, Futex { address, bitset }, deadline, pin);
         Ok(Step::Wait)
-    }
-
-    /// Returns `None` if this node can read `address`, an argument of a futex call of thread `tid`.
-    /// Otherwise, returns what that call does instead: it fails with `EFAULT` if the program may
-    /// not read the address, and else first fetches the page.
-    fn fail_or_fetch_unless_readable(&self, tid: Pid, address: u64) -> Option<Step> {
-        if self.shadow.layout.protection(address).unwrap_or(PROT_NONE) == PROT_NONE {
-            return Some(Step::fail(EFAULT));
-        }
-        let fault = Fault {
-            thread: tid,
-            address,
-            access: Access::Read,
-        };
-        (!self.cache.is_mapped(address, Access::Read)).then_some(Step::Fetch(fault))
-    }
-
-    /// Performs the actions that the emulated futex queues have requested: sends their messages,
-    /// unpins the pages that were pinned for new waiters, and resumes the threads whose calls
-    /// have ended.
-    pub(super) fn run_futex_commands(&mut self) -> Result<()> {
-        while let Some(command) = self.futexes.poll() {
-            match command {
-                FutexCommand::Send(node, message) => {
-                    // A futex message must not overtake the page messages that were queued before
-                    // it.
-                    self.send_cache_messages();
-                    self.send_to_peer(node, Body::Futex(message));
-                }
-                FutexCommand::Unpin(pin) => self.cache.unpin(pin),
-                FutexCommand::Resume(id, outcome) => self.end_futex_call(id, outcome)?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends the emulated futex call of the program's thread `id` with `outcome`, and resumes the
-    /// thread unless it has a signal to handle. Also adds the wait to the node's statistics.
-    fn end_futex_call(&mut self, id: Pid, outcome: Outcome) -> Result<()> {
-        let tid = self.threads.find(id).ok_or(Error::Gone)?;
-        let stopped_at = self.threads.get(tid)?.stopped_at;
-        let waited = self.current_time.saturating_sub(stopped_at);
-        self.record_futex_outcome(outcome, waited)?;
-
-        let thread = self.threads.get(tid)?;
-        if !thread.has_signal {
-            return self.finish_call(tid, result_of(outcome));
-        }
-
-        // The thread must enter its signal handler before it continues. It stays stopped, with the
-        // result in its registers, until it is moved to the original process for the delivery.
-        thread.registers.finish_syscall(result_of(outcome));
-        thread.state = State::Stopped;
-        thread.deadline = None;
-        Ok(())
-    }
-
-    /// Adds a futex call that has ended with `outcome`, after its thread has `waited` this long, to
-    /// the node's statistics. If the thread has passed a barrier, also informs the cache's
-    /// heuristics and any recording of page accesses, which both start a new interval there.
-    fn record_futex_outcome(&mut self, outcome: Outcome, waited: Micros) -> Result<()> {
-        // Only the start of a wait for another node counts as communication, because a thread that
-        // waits longer would be idle on one host too.
-        let latency = waited.min(LATENCY_MAX);
-        match outcome {
-            Outcome::Woken {
-                is_lock: is_probably_lock,
-                is_managed: came_through_manager_node,
-            } => {
-                // A wake-up of a single waiter is taken for an unlock.
-                if is_probably_lock {
-                    self.usage.lock_waits += waited;
-                }
-
-                // A wake-up that has bypassed the manager came from a thread on this node.
-                if came_through_manager_node {
-                    self.usage.wake_latency += latency;
-                }
-            }
-            Outcome::Passed { is_serial } => {
-                self.usage.wake_latency += latency;
-                self.cache.on_barrier();
-
-                // Like `PTHREAD_BARRIER_SERIAL_THREAD`, `is_serial` is set for exactly one thread
-                // of all nodes, so the barrier is recorded once.
-                if is_serial {
-                    self.shadow.record_barrier()?;
-                }
-            }
-            _ => {}
-        }
-        Ok(())
     }
 }
 

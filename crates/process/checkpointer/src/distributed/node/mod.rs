@@ -31,25 +31,25 @@ mod thread;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use plurix_coherence::{Access, Cache, Fault, Futexes, Invalidation, Micros, NodeId};
+use plurix_coherence::{Access, Cache, Fault, Invalidation, Micros, NodeId};
 use rustix::event::{PollFd, PollFlags};
 
 use super::message::{Body, Envelope, ToHome};
-use super::profile::Usage;
-use super::{Offer, Waiting, earliest};
+use super::{HOME_NODE, Offer, Waiting, earliest};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::tracer::Events;
 pub use access_recorder::{RECORDING_VARIABLE, Record};
 use fault_profiler::Profiler;
+use futex_calls::FutexEmulator;
 pub(super) use futex_calls::result_of;
 use memory_pressure::Capacity;
 pub(super) use memory_pressure::{RESERVE_BYTES, measurement_period, too_small};
-use openmp_barrier::Member;
-use report::Reporter;
+use openmp_barrier::TeamBarrier;
+use report::{Reporter, Statistics};
 use rounds::Rounds;
 use scheduling::Scheduling;
-use serial_cost::Serial;
+use serial_cost::{Serial, Transfer, runs_serial_code};
 pub(super) use shadow::Shadow;
 use spin_detection::{SampleRate, Sampler};
 use thread::Threads;
@@ -79,16 +79,10 @@ pub(super) struct Node {
     is_stopping: bool,
     scheduling: Scheduling,
 
-    futexes: Futexes,
-    /// By how many nanoseconds the program's monotonic clock is ahead of the companion's.
-    clock_shift: i64,
-    member: Option<Member>,
-    /// The threads that count as running, but have not been [resumed](Self::resume_released) yet.
-    threads_to_resume: Vec<Pid>,
+    futexes: FutexEmulator,
+    barrier: TeamBarrier,
 
-    usage: Usage,
-    /// The time of the event that is being handled. `usage` is complete up to this time.
-    current_time: Micros,
+    statistics: Statistics,
     reporter: Reporter,
     serial: Serial,
     sampler: Sampler,
@@ -119,13 +113,10 @@ impl Node {
             threads: Threads::default(),
             is_stopping: false,
             scheduling: Scheduling::default(),
-            futexes: Futexes::default(),
             // Futex timeouts need only the first shift, that of `CLOCK_MONOTONIC`.
-            clock_shift: offer.clock_shifts[0],
-            member: None,
-            threads_to_resume: Vec::new(),
-            usage: Usage::default(),
-            current_time: 0,
+            futexes: FutexEmulator::new(offer.clock_shifts[0]),
+            barrier: TeamBarrier::default(),
+            statistics: Statistics::default(),
             reporter: Reporter::new(),
             serial: Serial::default(),
             sampler: Sampler::default(),
@@ -203,7 +194,7 @@ impl Node {
     ///
     /// Returns when to call this again. The caller sends the queued messages, which `poll` returns.
     pub(super) fn advance(&mut self, send_budget: usize) -> Result<Option<Micros>> {
-        let now = self.update_time_statistics();
+        let now = self.statistics.update(&self.threads, &self.cache);
 
         let measurement_due = self.limit_memory(now)?;
         let protocols_due = self.advance_protocols(send_budget, now)?;
@@ -274,12 +265,14 @@ impl Node {
     /// the OpenMP barrier. Sends about `send_budget` bytes of pages at most, and returns the next
     /// deadline.
     fn advance_protocols(&mut self, send_budget: usize, now: Micros) -> Result<Option<Micros>> {
-        let futex_deadline = self.futexes.advance(now);
+        let futex_deadline = self.futexes.queues.advance(now);
         self.run_futex_commands()?;
 
         // If all threads have reached an OpenMP barrier, this informs the cache, whose `advance`
         // then sends the pages that other nodes need next.
-        self.observe_barrier()?;
+        if !self.is_primary_thread_visiting() {
+            self.barrier.observe(&mut self.shadow, &mut self.cache)?;
+        }
 
         // How long the cache retains pages depends on whether the threads compute or wait.
         let node_state = self.threads.node_state(&self.cache);
@@ -289,14 +282,33 @@ impl Node {
 
         // Queue the pages first, so that they arrive before the barrier releases other nodes.
         self.send_cache_messages();
-        self.send_barrier_messages();
-        self.release_threads_at_barrier();
+        while let Some((node, message)) = self.barrier.poll(&self.shadow.team) {
+            self.send_to_peer(node, message);
+        }
+        self.barrier
+            .release_threads(&self.shadow.team, &mut self.threads, &mut self.statistics);
         Ok(earliest(futex_deadline, cache_deadline))
+    }
+
+    /// Returns whether OpenMP's primary thread, which belongs to the home node, has moved here to
+    /// run serial code near its data. This node is then still computing, even if its own threads
+    /// have arrived at a barrier.
+    fn is_primary_thread_visiting(&self) -> bool {
+        self.id != HOME_NODE && runs_serial_code(&self.shadow, &self.threads)
+    }
+
+    /// Resumes the threads that a barrier has released. Call this after the node's messages have
+    /// been sent, because other nodes wait for those.
+    pub(in crate::distributed) fn resume_released(&mut self) -> Result<()> {
+        if self.barrier.has_released_threads() {
+            self.update_recorded_phase()?;
+        }
+        self.barrier.resume_released()
     }
 
     /// Reads the pending page faults of this node's threads from the userfaultfd, and handles each.
     pub(super) fn on_faults(&mut self) -> Result<()> {
-        let now = self.update_time_statistics();
+        let now = self.statistics.update(&self.threads, &self.cache);
         self.update_recorded_phase()?;
         for fault in self.shadow.userfault.faults().context("read page faults")? {
             let fault = Fault {
@@ -316,7 +328,7 @@ impl Node {
     /// Handles a page fault of one of this node's threads. The profiler and the access recorder see
     /// it first, if they are enabled, and the cache then maps or requests the page.
     fn on_fault(&mut self, fault: Fault, now: Micros) -> Result<()> {
-        self.usage.faults += 1;
+        self.statistics.usage.faults += 1;
         if let Some(profiler) = &mut self.profiler {
             profiler.on_fault(&self.shadow, fault, now);
         }
@@ -340,6 +352,64 @@ impl Node {
             // A read of a page that bounces between nodes may be in a spin loop too. Finding out is
             // slow, so `examine_possible_spin_faults` does it after the request has been sent.
             self.sampler.possible_spin_faults.push(fault);
+        }
+    }
+
+    /// Sends a report if one is due, and returns when the next one is.
+    fn report_if_due(&mut self, now: Micros) -> Micros {
+        let period = self.reporter.current_period(self.capacity.available);
+        if now >= self.reporter.due_at(period) {
+            self.report();
+        }
+        self.reporter.due_at(period)
+    }
+
+    /// Sends this node's statistics to the home: how its threads have spent their time, the CPU
+    /// time of each since the last report, and the state of its memory. If page accesses are being
+    /// recorded, also appends the computing time to that recording.
+    fn report(&mut self) {
+        let times = self.threads.take_cpu_times();
+        self.statistics
+            .add_computing_time(&times, &self.sampler, &self.shadow);
+        self.statistics.usage.pushed_pages += self.cache.take_pushed_pages();
+
+        let available = self.capacity.available;
+        let report = self
+            .reporter
+            .compose(self.statistics.usage, times, available, &self.cache);
+        self.send(ToHome::Report(Box::new(report)));
+        self.reporter.on_reported(available);
+    }
+
+    /// If page accesses are being recorded, and the program has passed a barrier on any node,
+    /// starts a new phase of this node's recording. Call this before resuming a thread, so that its
+    /// accesses are attributed to the right phase.
+    fn update_recorded_phase(&mut self) -> Result<()> {
+        let Some(recorder) = &self.shadow.recorder else {
+            return Ok(());
+        };
+        let Some(phase) = recorder.next_phase(&self.shadow)? else {
+            return Ok(());
+        };
+
+        // `report` also appends the threads' CPU time to the recording, for the phase that ends.
+        self.report();
+        self.shadow.begin_recorded_phase(phase)
+    }
+
+    /// Counts a `transfer` towards moving OpenMP's primary thread, if that thread has caused it in
+    /// serial code. Large totals are reported to the home, which may then move the thread.
+    fn count_serial_transfer(&mut self, transfer: Transfer) {
+        let is_already_there = transfer.node == self.id;
+        if is_already_there {
+            return;
+        }
+        let usage = &self.statistics.usage;
+        if let Some(cost) = self
+            .serial
+            .count(transfer, &self.shadow, &self.threads, usage)
+        {
+            self.send(ToHome::SerialCost(cost));
         }
     }
 }

@@ -9,14 +9,16 @@
 //! samples are periodic, for the statistics. The others are for the `cache`, which keeps the node's
 //! pages coherent, and gives them up sooner if the threads only spin.
 
-use plurix_coherence::Micros;
+use plurix_coherence::{FutexCommand, Micros, Outcome};
 
-use super::futex_calls::{self, Step};
+use super::futex_calls::{self, Step, result_of};
+use super::openmp_barrier::try_to_wait_at_barrier;
+use super::serial_cost::Transfer;
 use super::spin_detection::{SamplePurpose, detect_spin_loop};
 use super::thread::{State, Thread};
 use super::{ACTION, Node};
 use crate::arch::{Context, Registers, thread_abi};
-use crate::distributed::message::{Call, ToHome};
+use crate::distributed::message::{Body, Call, ToHome};
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::abi::SignalInfo;
@@ -82,7 +84,7 @@ impl Node {
 
         // An interrupted call has a restart code, such as `-ERESTARTSYS`, as its result.
         let was_in_system_call = context.registers.is_restarting();
-        let mut thread = Thread::new(id, tid, context.registers, self.current_time);
+        let mut thread = Thread::new(id, tid, context.registers, self.statistics.current_time());
         if was_in_system_call {
             thread.deadline = timeout.map(|it| now().saturating_add(it));
         }
@@ -108,13 +110,13 @@ impl Node {
         tid: Pid,
         reported: Stop,
     ) -> Result<()> {
-        self.update_time_statistics();
+        let now = self.statistics.update(&self.threads, &self.cache);
         let mut is_32_bit_call = false;
         if reported == Stop::Syscall {
             let call = ptrace::syscall(tid).map_err(|_| killed())?;
 
             // A wait at an OpenMP barrier is frequent, and needs none of the steps below.
-            if self.try_to_wait_at_barrier(tid, &call) {
+            if try_to_wait_at_barrier(&mut self.threads, tid, &call, now) {
                 return Ok(());
             }
             is_32_bit_call = !call.is_64_bit();
@@ -145,7 +147,7 @@ impl Node {
         let thread = self.threads.by_tid.get_mut(&tid).ok_or_else(killed)?;
         thread.state = State::Stopped;
         thread.registers = registers;
-        thread.stopped_at = self.current_time;
+        thread.stopped_at = self.statistics.current_time();
         if !is_sample {
             thread.is_spinning = false;
         }
@@ -160,8 +162,11 @@ impl Node {
             // Setting `thread.is_spinning` here would make the cache give up pages sooner.
             SamplePurpose::Statistics => {
                 let spins_at = is_spinning.then_some(registers.instruction_pointer());
-                self.sampler
-                    .count_periodic_sample(&mut self.usage, &self.shadow, spins_at);
+                self.sampler.count_periodic_sample(
+                    &mut self.statistics.usage,
+                    &self.shadow,
+                    spins_at,
+                );
             }
             SamplePurpose::Search => {
                 if let Some(thread) = self.threads.by_tid.get_mut(&tid) {
@@ -222,15 +227,20 @@ impl Node {
     pub(super) fn on_call(&mut self, tid: Pid) -> Result<()> {
         let Thread { id, registers, .. } = self.threads.by_tid[&tid];
         let step = match registers.syscall_number() {
-            libc::SYS_futex => self.futex(tid, id, registers.arguments())?,
+            libc::SYS_futex => {
+                let thread = self.threads.get(tid)?;
+                self.futexes
+                    .emulate(tid, thread, &self.shadow, &mut self.cache)?
+            }
             libc::SYS_sched_yield => Step::Return(0),
-            _ => Step::Delegate(self.prepare_delegation(tid, registers)?),
+            _ => Step::Delegate,
         };
 
         match step {
             Step::Return(result) => self.finish_call(tid, result),
             Step::Wait => self.suspend_thread(tid, State::Calling, None),
-            Step::Delegate(call) => {
+            Step::Delegate => {
+                let call = self.prepare_delegation(tid, registers)?;
                 self.suspend_thread(tid, State::Calling, Some(ToHome::Call(id, call)))
             }
             Step::Fetch(fault) => {
@@ -286,7 +296,7 @@ impl Node {
 
         // If OpenMP's primary thread makes many calls in serial code, it is faster on the original
         // process's host. Count this call towards moving it there.
-        self.count_serial_call();
+        self.count_serial_transfer(Transfer::SYSTEM_CALL);
 
         // A new thread inherits all registers, including those for floating point.
         let inherited = match number {
@@ -313,5 +323,55 @@ impl Node {
         thread.deadline = None;
         ptrace::set_registers(tid, thread.registers).context(ACTION)?;
         ptrace::resume_emulating(tid).context(ACTION)
+    }
+
+    /// Performs the actions that the emulated futex queues have requested: sends their messages,
+    /// unpins the pages that were pinned for new waiters, and resumes the threads whose calls
+    /// have ended.
+    pub(super) fn run_futex_commands(&mut self) -> Result<()> {
+        while let Some(command) = self.futexes.queues.poll() {
+            match command {
+                FutexCommand::Send(node, message) => {
+                    // A futex message must not overtake the page messages that were queued before
+                    // it.
+                    self.send_cache_messages();
+                    self.send_to_peer(node, Body::Futex(message));
+                }
+                FutexCommand::Unpin(pin) => self.cache.unpin(pin),
+                FutexCommand::Resume(id, outcome) => self.end_futex_call(id, outcome)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the emulated futex call of the program's thread `id` with `outcome`, and resumes the
+    /// thread unless it has a signal to handle. Also adds the wait to the node's statistics.
+    fn end_futex_call(&mut self, id: Pid, outcome: Outcome) -> Result<()> {
+        let tid = self.threads.find(id).ok_or(Error::Gone)?;
+        let stopped_at = self.threads.get(tid)?.stopped_at;
+        self.statistics.count_futex_wait(outcome, stopped_at);
+        if let Outcome::Passed { is_serial } = outcome {
+            // The cache's heuristics, and any recording of page accesses, start a new interval at a
+            // barrier.
+            self.cache.on_barrier();
+
+            // Like `PTHREAD_BARRIER_SERIAL_THREAD`, `is_serial` is set for exactly one thread of
+            // all nodes, so the barrier is recorded once.
+            if is_serial {
+                self.shadow.record_barrier()?;
+            }
+        }
+
+        let thread = self.threads.get(tid)?;
+        if !thread.has_signal {
+            return self.finish_call(tid, result_of(outcome));
+        }
+
+        // The thread must enter its signal handler before it continues. It stays stopped, with the
+        // result in its registers, until it is moved to the original process for the delivery.
+        thread.registers.finish_syscall(result_of(outcome));
+        thread.state = State::Stopped;
+        thread.deadline = None;
+        Ok(())
     }
 }

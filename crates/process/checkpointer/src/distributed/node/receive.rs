@@ -14,6 +14,8 @@ use super::Node;
 use super::access_recorder::AccessRecorder;
 use super::fault_profiler::Profiler;
 use super::memory_pressure::{Capacity, RESERVE_BYTES};
+use super::openmp_barrier::{Member, store_team};
+use super::serial_cost::Transfer;
 use super::thread::State;
 use crate::distributed::message::{Body, Envelope, Setup, ToHome, ToNode};
 use crate::distributed::now;
@@ -29,7 +31,7 @@ impl Node {
         events: &mut Events,
         message: ToNode,
     ) -> Result<()> {
-        self.update_time_statistics();
+        self.statistics.update(&self.threads, &self.cache);
 
         // The threads may still be reading pages whose invalidation was delayed. Evict those before
         // the threads learn anything newer from the home, such as the result of a system call.
@@ -65,7 +67,7 @@ impl Node {
                     self.finish_call(tid, result)?;
                 }
             }
-            ToNode::WakeAll(address) => self.futexes.wake_all(address),
+            ToNode::WakeAll(address) => self.futexes.queues.wake_all(address),
             ToNode::Signaled(id) => {
                 // The thread will stay stopped after a futex call, so that it can get its signal.
                 if let Some(tid) = self.threads.find(id) {
@@ -135,18 +137,37 @@ impl Node {
         );
         let early_messages = self.rounds.begin(number);
 
-        // The time statistics are cumulative, so this round's share is measured from this copy.
-        self.serial.usage_at_start = self.usage;
+        self.serial.begin_round(self.statistics.usage);
 
         // Serve other nodes' page requests again, if `ToNode::Freeze` has suspended that.
         self.cache.thaw();
-        self.futexes = Futexes::new(self.id, self.nodes);
+        self.futexes.queues = Futexes::new(self.id, self.nodes);
         self.set_team(team, placement)?;
 
         // Other nodes may have begun the round earlier, and their messages were set aside.
         for envelope in early_messages {
             self.on_envelope(envelope)?;
         }
+        Ok(())
+    }
+
+    /// Installs this node's copy of the OpenMP `team` state, through which its threads synchronize,
+    /// before they start. `placement` has the node of each thread, by its number in the team.
+    ///
+    /// If the team spans this node and others, also sets up this node's part of the barrier among
+    /// them.
+    fn set_team(&mut self, team: &Team, placement: &[NodeId]) -> Result<()> {
+        store_team(&self.shadow.team, self.id, team, placement);
+        if let Some(member) = Member::new(self.id, team, placement) {
+            let cpus = self.scheduling.exclusive_cpus;
+            return self
+                .barrier
+                .join(member, cpus, &mut self.shadow, &mut self.cache);
+        }
+
+        // This node has all of the team's threads or none, so it never arrives at a barrier among
+        // nodes. With `None`, the cache serves requests without waiting for an arrival.
+        self.cache.set_arrived(None);
         Ok(())
     }
 
@@ -185,9 +206,9 @@ impl Node {
         self.shadow.clear()?;
 
         self.cache = Cache::default();
-        self.futexes = Futexes::default();
+        self.futexes.queues = Futexes::default();
         self.capacity = Capacity::default();
-        self.member = None; // Leaves the OpenMP barrier.
+        self.barrier.leave();
         self.snapshot = None;
         self.is_stopping = false;
         self.rounds.clear(round);
@@ -206,12 +227,13 @@ impl Node {
                 self.on_pages(envelope.sender, message)?;
             }
             Body::Barrier { phase, region } => {
-                self.on_barrier_message(envelope.sender, phase, &region);
+                self.barrier
+                    .on_message(envelope.sender, phase, &region, &self.shadow.team);
             }
             Body::Futex(message) => {
                 // A woken thread must not read pages whose invalidation was delayed.
                 self.cache.evict_outdated(&mut self.shadow)?;
-                self.futexes.receive(envelope.sender, message);
+                self.futexes.queues.receive(envelope.sender, message);
             }
         }
         Ok(())
@@ -241,8 +263,9 @@ impl Node {
     /// Adds the page contents that arrive from `sender` to the statistics and the profile.
     fn count_supply(&mut self, sender: NodeId, supply: &Supply) {
         // If OpenMP's serial code fetches many pages from `sender`, the home may move it there.
-        self.count_serial_supply(sender, supply.pages);
-        self.usage.received_bytes += supply.contents.attachment().len() as u64;
+        let transfer = Transfer::of_pages(supply.pages, sender, &mut self.cache);
+        self.count_serial_transfer(transfer);
+        self.statistics.usage.received_bytes += supply.contents.attachment().len() as u64;
         if let Some(profiler) = &mut self.profiler {
             profiler.on_supply(&mut self.shadow, supply);
         }

@@ -3,18 +3,25 @@
 //! The *home* is the host of the original process, and a *node* runs some of its threads. A page is
 //! *pushed* if another node sends it at a barrier, before a thread faults on it.
 
-use plurix_coherence::{Cache, Micros};
+use plurix_coherence::{Cache, Micros, Outcome};
 
-use super::{Node, RESERVE_BYTES, Record};
-use crate::distributed::message::{Report, ToHome};
+use super::shadow::Shadow;
+use super::spin_detection::Sampler;
+use super::thread::Threads;
+use super::{RESERVE_BYTES, Record};
+use crate::distributed::message::Report;
+use crate::distributed::profile::Usage;
 use crate::distributed::{REPORT_PERIOD_MIN, now};
-use crate::error::Result;
 use crate::sys::Pid;
 
 /// Interval between two counts of the modified pages, which visit the whole cache.
 const COUNT_PERIOD: Micros = 500_000;
+/// This much of a futex wait counts as communication. A thread that waits longer is idle.
+const FUTEX_LATENCY_MAX: Micros = 1000;
+/// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
+const BARRIER_LATENCY_MAX: Micros = 500;
 
-/// The schedule of the [reports](ToHome::Report).
+/// The schedule of the [reports](Report).
 #[derive(Debug)]
 pub(super) struct Reporter {
     /// The interval that the home has asked for.
@@ -40,13 +47,42 @@ impl Reporter {
 
     /// Returns the current interval. It is short if little memory is `available`, or an eighth less
     /// than in the latest report.
-    fn current_period(&self, available: u64) -> Micros {
+    pub(super) fn current_period(&self, available: u64) -> Micros {
         let is_urgent = available < 2 * RESERVE_BYTES || available < self.available / 8 * 7;
         if is_urgent {
             REPORT_PERIOD_MIN
         } else {
             self.period
         }
+    }
+
+    /// Returns when the next report is due if the interval is `period`.
+    pub(super) fn due_at(&self, period: Micros) -> Micros {
+        self.reported_at + period
+    }
+
+    /// Returns a report of the node's `usage`, its threads' CPU `times`, and its memory.
+    pub(super) fn compose(
+        &mut self,
+        usage: Usage,
+        times: Vec<(Pid, u64)>,
+        available: u64,
+        cache: &Cache,
+    ) -> Report {
+        Report {
+            usage,
+            times,
+            available,
+            resident: cache.resident_bytes(),
+            modified_pages: self.modified_pages(cache),
+        }
+    }
+
+    /// Notes that a report of this much `available` memory has been queued, which determines when
+    /// the next report is due.
+    pub(super) fn on_reported(&mut self, available: u64) {
+        self.reported_at = now();
+        self.available = available;
     }
 
     /// Returns a recent count of the modified pages in `cache`.
@@ -59,76 +95,80 @@ impl Reporter {
     }
 }
 
-impl Node {
+/// How a node's threads have spent their time so far.
+#[derive(Debug, Default)]
+pub(super) struct Statistics {
+    pub(super) usage: Usage,
+    /// The time of the event that is being handled. `usage` is complete up to this time.
+    current_time: Micros,
+}
+
+impl Statistics {
+    /// Returns the time of the event that is being handled.
+    pub(super) fn current_time(&self) -> Micros {
+        self.current_time
+    }
+
     /// Advances `current_time` to the present, and returns it. Adds the elapsed time to the node's
     /// statistics, once for each thread, under what that thread is doing. Call this before any
     /// thread changes its state.
-    pub(super) fn update_time_statistics(&mut self) -> Micros {
+    pub(super) fn update(&mut self, threads: &Threads, cache: &Cache) -> Micros {
         let now = now();
         let elapsed = now - self.current_time;
         self.current_time = now;
-        self.threads.add_time(&mut self.usage, &self.cache, elapsed);
+        threads.add_time(&mut self.usage, cache, elapsed);
         now
-    }
-
-    /// Sends a report if one is due, and returns when the next one is.
-    pub(super) fn report_if_due(&mut self, now: Micros) -> Micros {
-        let period = self.reporter.current_period(self.capacity.available);
-        if now >= self.reporter.reported_at + period {
-            self.report();
-        }
-        self.reporter.reported_at + period
-    }
-
-    /// Sends this node's statistics to the home: how its threads have spent their time, the CPU
-    /// time of each since the last report, and the state of its memory. If page accesses are being
-    /// recorded, also appends the computing time to that recording.
-    pub(super) fn report(&mut self) {
-        let times = self.threads.take_cpu_times();
-        self.add_computing_time(&times);
-        self.usage.pushed_pages += self.cache.take_pushed_pages();
-
-        let report = Report {
-            usage: self.usage,
-            times,
-            available: self.capacity.available,
-            resident: self.cache.resident_bytes(),
-            modified_pages: self.reporter.modified_pages(&self.cache),
-        };
-        self.send(ToHome::Report(Box::new(report)));
-
-        // These two values determine when the next report is due.
-        self.reporter.reported_at = now();
-        self.reporter.available = self.capacity.available;
     }
 
     /// Adds the threads' CPU `times`, in nanoseconds, to the statistics and to any recording.
     /// Spinning is not useful work, so its sampled share is deducted.
-    fn add_computing_time(&mut self, times: &[(Pid, u64)]) {
+    pub(super) fn add_computing_time(
+        &mut self,
+        times: &[(Pid, u64)],
+        sampler: &Sampler,
+        shadow: &Shadow,
+    ) {
         let nanoseconds: u64 = times.iter().map(|(_, time)| time).sum();
         let microseconds = nanoseconds / 1000;
-        let computing = self.sampler.without_spin_loops(microseconds);
+        let computing = sampler.without_spin_loops(microseconds);
         self.usage.computing += computing;
-        if let Some(recorder) = &self.shadow.recorder {
+        if let Some(recorder) = &shadow.recorder {
             // An error such as a full disk can be ignored here, because it recurs when the next
             // page access is recorded, and is reported then.
             let _ = recorder.log(Record::Compute(computing));
         }
     }
 
-    /// If page accesses are being recorded, and the program has passed a barrier on any node,
-    /// starts a new phase of this node's recording. Call this before resuming a thread, so that its
-    /// accesses are attributed to the right phase.
-    pub(super) fn update_recorded_phase(&mut self) -> Result<()> {
-        let Some(recorder) = &self.shadow.recorder else {
-            return Ok(());
-        };
-        let Some(phase) = recorder.next_phase(&self.shadow)? else {
-            return Ok(());
-        };
+    /// Counts a futex call that has begun at `started_at`, and has now ended with `outcome`.
+    pub(super) fn count_futex_wait(&mut self, outcome: Outcome, started_at: Micros) {
+        let waited = self.current_time.saturating_sub(started_at);
 
-        // `report` also appends the threads' CPU time to the recording, for the phase that ends.
-        self.report();
-        self.shadow.begin_recorded_phase(phase)
+        // Only the start of a wait for another node counts as communication, because a thread that
+        // waits longer would be idle on one host too.
+        let latency = waited.min(FUTEX_LATENCY_MAX);
+        match outcome {
+            Outcome::Woken {
+                is_lock: is_probably_lock,
+                is_managed: came_through_manager_node,
+            } => {
+                // A wake-up of a single waiter is taken for an unlock.
+                if is_probably_lock {
+                    self.usage.lock_waits += waited;
+                }
+
+                // A wake-up that has bypassed the manager came from a thread on this node.
+                if came_through_manager_node {
+                    self.usage.wake_latency += latency;
+                }
+            }
+            Outcome::Passed { .. } => self.usage.wake_latency += latency,
+            _ => {}
+        }
+    }
+
+    /// Counts a wait at an OpenMP barrier that has begun at `started_at`, and has now ended.
+    pub(super) fn count_barrier_wait(&mut self, started_at: Micros) {
+        let waited = self.current_time.saturating_sub(started_at);
+        self.usage.wake_latency += waited.min(BARRIER_LATENCY_MAX);
     }
 }

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
 
-use plurix_coherence::{MEMORY, NodeId, PAGE_BYTES, Pages, Phase};
+use plurix_coherence::{Cache, MEMORY, NodeId, PAGE_BYTES, Pages, Phase};
 
-use super::Node;
-use crate::distributed::message::{SerialCost, ToHome};
+use super::shadow::Shadow;
+use super::thread::Threads;
+use crate::distributed::message::SerialCost;
 use crate::distributed::profile::Usage;
 use crate::distributed::{HOME_NODE, openmp};
 use crate::sys::Pid;
@@ -18,6 +19,30 @@ use crate::sys::Pid;
 /// The bytes whose transfer takes as long as passing a system call to the home.
 const CALL_BYTES: u64 = 16 * PAGE_BYTES;
 
+/// A transfer that a thread would have avoided by running on `node`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Transfer {
+    pub(super) node: NodeId,
+    bytes: u64,
+}
+
+impl Transfer {
+    /// A system call that the home executes.
+    pub(super) const SYSTEM_CALL: Self = Self {
+        node: HOME_NODE,
+        bytes: CALL_BYTES,
+    };
+
+    /// Describes the `pages` that `cache` is about to receive from `sender`.
+    pub(super) fn of_pages(pages: Pages, sender: NodeId, cache: &mut Cache) -> Self {
+        Self {
+            node: if sender == MEMORY { HOME_NODE } else { sender },
+            bytes: cache.requested(pages).bytes() as u64,
+        }
+    }
+}
+
+/// Sums up the transfers of the primary thread in each serial section.
 #[derive(Debug, Default)]
 pub(super) struct Serial {
     /// The phase of the latest serial section.
@@ -26,10 +51,38 @@ pub(super) struct Serial {
     /// have avoided them.
     costs: BTreeMap<NodeId, u64>,
     /// The node's usage at the start of the round.
-    pub(super) usage_at_start: Usage,
+    usage_at_start: Usage,
 }
 
 impl Serial {
+    /// Notes the node's cumulative `usage` at the start of a round, from which that round's share
+    /// is measured.
+    pub(super) fn begin_round(&mut self, usage: Usage) {
+        self.usage_at_start = usage;
+    }
+
+    /// Counts a `transfer` from another node, if OpenMP's primary thread is running serial code
+    /// here. Returns a report for the home whenever the total is large.
+    pub(super) fn count(
+        &mut self,
+        transfer: Transfer,
+        shadow: &Shadow,
+        threads: &Threads,
+        usage: &Usage,
+    ) -> Option<SerialCost> {
+        if !runs_serial_code(shadow, threads) {
+            return None;
+        }
+        // A recording of page accesses attributes them to nodes, so the thread must not move then.
+        if shadow.recorder.is_some() {
+            return None;
+        }
+
+        // The number of completed barriers identifies the serial section.
+        let phase = shadow.team[openmp::RELEASED].load(SeqCst);
+        self.add(phase, transfer.node, transfer.bytes, usage)
+    }
+
     /// Counts `bytes` that OpenMP's primary thread has fetched from `node` in the serial section
     /// that `phase` identifies. Returns a report each time those transfers reach
     /// `SerialCost::BYTES`, from which the home decides whether to move the thread to `node`.
@@ -65,46 +118,13 @@ impl Serial {
     }
 }
 
-impl Node {
-    /// Returns whether the primary thread is on this node, and between two regions.
-    pub(super) fn runs_serial_code(&self) -> bool {
-        let word = |index: usize| self.shadow.team[index].load(SeqCst);
-        let is_in_parallel_region = word(openmp::SERIAL) == 0;
-        if is_in_parallel_region {
-            return false;
-        }
-        let primary_thread = word(openmp::slot(0, openmp::TID)) as Pid;
-        self.threads.find(primary_thread).is_some()
+/// Returns whether the primary thread is on this node, and between two regions.
+pub(super) fn runs_serial_code(shadow: &Shadow, threads: &Threads) -> bool {
+    let word = |index: usize| shadow.team[index].load(SeqCst);
+    let is_in_parallel_region = word(openmp::SERIAL) == 0;
+    if is_in_parallel_region {
+        return false;
     }
-
-    /// Accounts for `pages` that are about to be received from `sender`.
-    pub(super) fn count_serial_supply(&mut self, sender: NodeId, pages: Pages) {
-        let bytes = self.cache.requested(pages).bytes() as u64;
-        self.count_serial_transfer(if sender == MEMORY { HOME_NODE } else { sender }, bytes);
-    }
-
-    /// Accounts for a system call that the home executes.
-    pub(super) fn count_serial_call(&mut self) {
-        self.count_serial_transfer(HOME_NODE, CALL_BYTES);
-    }
-
-    /// Counts a transfer of `bytes` that OpenMP's primary thread would have avoided by running on
-    /// `node`, if that thread is running serial code here. Large totals are reported to the
-    /// home, which may then move the thread.
-    fn count_serial_transfer(&mut self, node: NodeId, bytes: u64) {
-        let is_already_there = node == self.id;
-        if is_already_there || !self.runs_serial_code() {
-            return;
-        }
-        // A recording of page accesses attributes them to nodes, so the thread must not move then.
-        if self.shadow.recorder.is_some() {
-            return;
-        }
-
-        // The number of completed barriers identifies the serial section.
-        let phase = self.shadow.team[openmp::RELEASED].load(SeqCst);
-        if let Some(cost) = self.serial.add(phase, node, bytes, &self.usage) {
-            self.send(ToHome::SerialCost(cost));
-        }
-    }
+    let primary_thread = word(openmp::slot(0, openmp::TID)) as Pid;
+    threads.find(primary_thread).is_some()
 }

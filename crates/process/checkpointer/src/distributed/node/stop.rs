@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use plurix_coherence::Waiter;
 
+use super::openmp_barrier::load_team;
 use super::thread::{State, Thread};
 use super::{ACTION, Node};
 use crate::arch::Context;
@@ -21,7 +22,7 @@ impl Node {
     /// and returns `true`. Until then, the caller retries.
     pub(super) fn try_to_stop(&mut self) -> Result<bool> {
         let are_threads_ready = self.threads.interrupt_for_stop(&self.shadow)?;
-        let is_done = are_threads_ready && !self.futexes.is_busy();
+        let is_done = are_threads_ready && !self.futexes.queues.is_busy();
         if is_done {
             self.send_threads_home()?;
         }
@@ -36,7 +37,7 @@ impl Node {
 
         // `waiters` are this node's threads in futex waits. `ended_waits` are waits on any node
         // that this node has ended. Their wake-ups may be in transit, so the home applies them.
-        let (waiters, ended_waits) = self.futexes.stop();
+        let (waiters, ended_waits) = self.futexes.queues.stop();
         let waiter_by_id = BTreeMap::from_iter(waiters.into_iter().map(|it| (it.thread, it)));
 
         let mut threads = Vec::new();
@@ -49,7 +50,8 @@ impl Node {
         // The cached pages stay, but no thread waits for a page any more.
         self.cache.forget_threads();
         self.is_stopping = false;
-        let team = self.take_team();
+        self.barrier.leave();
+        let team = load_team(&self.shadow.team);
         self.send(ToHome::Stopped {
             threads,
             team,

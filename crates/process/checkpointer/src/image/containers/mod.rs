@@ -199,7 +199,7 @@ impl Prepared<'_> {
                 view.restore(tree, &scaffold, &container.file_systems)?;
             }
             scaffold.end(&mut tree.events)?;
-            tree.file_calls.has_changed_rights = true;
+            tree.file_calls.rights.note_restored_container();
         }
         let processes = tree.ids();
         tree.containers.private_mounts.release_unused(&processes);
@@ -230,7 +230,7 @@ fn group_by<'a>(
 /// Refuses the checkpoint if a thread is in other namespaces than the rest of its process.
 fn check_threads(tree: &ProcessTree) -> Result<()> {
     // A thread gets its own namespace only with a call that sets this flag.
-    if !tree.file_calls.has_changed_rights {
+    if !tree.file_calls.rights.have_changed() {
         return Ok(());
     }
     for task in tree.tasks.iter().filter(|task| task.id.tid != task.id.pid) {

@@ -32,7 +32,7 @@ fn stream_index(file: &OpenFile, process: &Target<'_>) -> Option<usize> {
     const STDERR: usize = 2;
 
     let id = FileId::of(&file.metadata);
-    if let Some(served_by_host) = process.streams.iter().position(|it| *it == Some(id)) {
+    if let Some(served_by_host) = process.streams.number_of(id) {
         return Some(served_by_host);
     }
     [STDOUT, STDERR].into_iter().find(|&index| {

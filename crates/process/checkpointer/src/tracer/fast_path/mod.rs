@@ -26,16 +26,16 @@ use std::io::{self, Seek as _};
 use std::sync::Arc;
 
 use libc::*;
-use plurix_undo::{GrantTable, slot};
+use plurix_undo::{GrantTable, Recorder, slot};
 
-use super::{GRANTS, HANDLER, Tracee};
+use super::{GRANTS, HANDLER, RelayedStreams, Tracee};
 use crate::arch::{Registers, call_site, handler};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Stop};
 use mailbox::Mailbox;
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
-pub(super) use patch::{HotSites, disable, is_disabled, set_cached_pid};
+pub(super) use patch::{HotSites, Patcher, disable, is_disabled, set_cached_pid};
 
 /// The memory that the companion shares with the handlers of all processes.
 #[derive(Debug)]
@@ -46,6 +46,19 @@ pub(super) struct FastPath {
 }
 
 impl FastPath {
+    /// Creates the output buffer for `streams`, and the mailbox for changes to directories. The
+    /// undo log's `recorder` owns the table of grants, and records those changes.
+    fn new(recorder: &Arc<Recorder>, streams: &RelayedStreams) -> io::Result<Self> {
+        let output = OutputBuffer::new(streams.outputs())?;
+        // The mailbox occupies a part of the output buffer's file.
+        let mailbox = Mailbox::new(&output.file, Arc::clone(recorder))?;
+        Ok(Self {
+            grants: Arc::clone(recorder.grant_table()),
+            output,
+            mailbox,
+        })
+    }
+
     /// Releases the locks that the dead threads of process `pid` hold.
     fn release_locks_of_process(&self, pid: Pid) {
         self.grants.release_all(pid);
@@ -92,8 +105,9 @@ fn leave_handler_while_stopped(
     let is_in_handler = offset < handler::BYTES as u64;
     if !is_in_handler {
         // The thread may be in a trampoline that leads to the handler. A signal handler could not
-        // unwind the stack from there, so leave that too.
-        if let Stop::Signal(_) = stop {
+        // unwind the stack from there, so leave that too. Trampolines make no system calls.
+        let may_be_in_trampoline = registers.syscall_number() < 0;
+        if matches!(stop, Stop::Signal(_)) && may_be_in_trampoline {
             call_site::leave_trampoline(tracee, registers)?;
         }
         return Ok(stop);

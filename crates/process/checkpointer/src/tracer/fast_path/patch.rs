@@ -12,17 +12,16 @@
 //! instructions that lead to the handler. A `Batch` is a list of system calls that the tracer makes
 //! a stopped process execute. `RESERVED` is the address range of the tracer's injected memory.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use libc::*;
-use plurix_undo::GrantTable;
+use plurix_undo::{GrantTable, Recorder};
 
-use super::output_buffer::{self, OutputBuffer};
-use super::{FastPath, Mailbox};
+use super::{FastPath, output_buffer};
 use crate::arch::call_site::{self, Instruction, REACH, Surroundings, TRAMPOLINE_BYTES};
 use crate::arch::{SYSCALL_BYTES, handler, stub, syscall_table};
 use crate::container::is_contained;
@@ -31,13 +30,20 @@ use crate::memory::PAGE_BYTES;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Syscall};
-use crate::tracer::{Batch, GRANTS, HANDLER, OUTPUT, Process, ProcessTree, RESERVED, Tracee};
+use crate::tracer::io_threads::IoThreads;
+use crate::tracer::{
+    Batch, Events, GRANTS, HANDLER, OUTPUT, Process, Processes, RESERVED, RelayedStreams, Tasks,
+    Tracee,
+};
 
 /// Number of stops after which a site is patched. They have cost about as much as patching does.
 const STOPS_MIN: u64 = 32;
 /// Number of stops after which later processes with the same executable patch a site immediately.
 /// Short-lived processes, such as compilers, would otherwise exit before they gain anything.
 const LEARNED_STOPS: u64 = 6;
+/// Number of processes that patch a learned site immediately, before it must be learned again. A
+/// patched site shows nothing of its use, and the subshells of a busy shell may each need it once.
+const PATCHES_PER_LEARNING: u32 = 32;
 /// Maximum number of learned sites.
 const LEARNED_MAX: usize = 4096;
 /// Maximum time to wait for the other threads of the process to stop.
@@ -63,14 +69,15 @@ struct SiteKey {
 /// The call sites that have stopped often in some process.
 #[derive(Debug, Default)]
 pub(in crate::tracer) struct HotSites {
-    learned: BTreeSet<SiteKey>,
+    /// For each learned site, the number of further processes that will patch it immediately.
+    learned: BTreeMap<SiteKey, u32>,
 }
 
 impl HotSites {
     /// Counts a ptrace stop of `process` for system call `call` at the address `site`, and returns
     /// the site's count. The caller patches the site once the count reaches [`STOPS_MIN`].
     ///
-    /// A site is *learned* once it has stopped `LEARNED_STOPS` times in any process. In later
+    /// A site is *learned* once it has stopped `LEARNED_STOPS` times in any process. In the next
     /// processes with the same executable, its count starts at `STOPS_MIN`, because a short-lived
     /// process would otherwise exit before it gains anything.
     fn count_stop(&mut self, process: &mut Process, call: c_long, site: u64) -> u64 {
@@ -81,12 +88,24 @@ impl HotSites {
         };
         let stops = process.stops_by_site.entry(site).or_default();
         *stops += 1;
-        if *stops == 1 && self.learned.contains(&key()) {
+        if *stops == 1 && self.take_immediate_patch(key()) {
             *stops = STOPS_MIN;
         } else if *stops == LEARNED_STOPS && self.learned.len() < LEARNED_MAX {
-            self.learned.insert(key());
+            self.learned.insert(key(), PATCHES_PER_LEARNING);
         }
         *stops
+    }
+
+    /// Returns whether `site` is learned, and counts one more process that relies on that.
+    fn take_immediate_patch(&mut self, site: SiteKey) -> bool {
+        let Some(remaining) = self.learned.get_mut(&site) else {
+            return false;
+        };
+        *remaining -= 1;
+        if *remaining == 0 {
+            self.learned.remove(&site);
+        }
+        true
     }
 }
 
@@ -181,7 +200,18 @@ fn has_fast_path(call: &Syscall) -> bool {
     call.is_64_bit() && syscall_table::policy(call.number).has_fast_path && !only_opens
 }
 
-impl ProcessTree {
+/// Patches the hot call sites of a job whose threads all stay on this host.
+pub(in crate::tracer) struct Patcher<'a> {
+    pub(in crate::tracer) hot_sites: &'a mut HotSites,
+    pub(in crate::tracer) tasks: &'a mut Tasks,
+    pub(in crate::tracer) processes: &'a mut Processes,
+    pub(in crate::tracer) events: &'a mut Events,
+    pub(in crate::tracer) io_threads: &'a IoThreads,
+    pub(in crate::tracer) recorder: &'a Arc<Recorder>,
+    pub(in crate::tracer) streams: &'a RelayedStreams,
+}
+
+impl Patcher<'_> {
     /// Counts the ptrace stop of `tracee` for `call`. If the call site stops often, patches it to
     /// enter the handler, and stores the process id in the handler's cache.
     ///
@@ -192,9 +222,7 @@ impl ProcessTree {
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<bool> {
-        // `home` is the coordinator of a job whose threads can be distributed.
-        let may_run_on_other_hosts = self.home.is_some();
-        if !has_fast_path(call) || may_run_on_other_hosts {
+        if !has_fast_path(call) {
             return Ok(false);
         }
 
@@ -280,7 +308,7 @@ impl ProcessTree {
         // A *parked* thread is stopped already, while the tracer does disk I/O for its system call.
         running.retain(|&tid| tid != tracee.tid && !self.io_threads.is_parked(tid));
         for &tid in &running {
-            self.tasks.interrupt(&mut self.processes, tid)?;
+            self.tasks.interrupt(self.processes, tid)?;
         }
 
         let start = Instant::now();
@@ -293,24 +321,14 @@ impl ProcessTree {
         Ok(true)
     }
 
-    /// Returns the memory that the fast path of all processes shares with the tracer: the table of
-    /// files that may be written without a stop, the output buffer, and the mailbox for changes to
-    /// directories. The first call creates the latter two.
+    /// Returns the memory that the fast path of all processes shares with the tracer. The first
+    /// call creates it.
     fn ensure_fast_path(&mut self) -> Result<&FastPath> {
         match &mut self.events.fast_path {
             Some(fast_path) => Ok(fast_path),
             unset_field => {
-                // The recorder is the undo log, which owns the table and records changes.
-                let recorder = &self.files.recorder;
-                let stdout_and_stderr = &self.streams[1..];
-                let output = OutputBuffer::new(stdout_and_stderr).context(ACTION)?;
-                // The mailbox occupies a part of the output buffer's file.
-                let mailbox = Mailbox::new(&output.file, Arc::clone(recorder)).context(ACTION)?;
-                Ok(unset_field.insert(FastPath {
-                    grants: Arc::clone(recorder.grant_table()),
-                    output,
-                    mailbox,
-                }))
+                let fast_path = FastPath::new(self.recorder, self.streams).context(ACTION)?;
+                Ok(unset_field.insert(fast_path))
             }
         }
     }
@@ -402,4 +420,26 @@ fn unused_trampoline_slot(tracee: Tracee, code: &Vma, site: u64) -> Option<u64> 
     }
     let mut slots = (page..page + PAGE_BYTES).step_by(TRAMPOLINE_BYTES);
     slots.find(|slot| !is_trampoline(*slot))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a new process that makes `calls` calls at one site. Returns whether it patches the
+    /// site.
+    fn patches(sites: &mut HotSites, calls: u64) -> bool {
+        let mut process = Process::default();
+        (0..calls).any(|_| sites.count_stop(&mut process, SYS_write, 0x1234) >= STOPS_MIN)
+    }
+
+    #[test]
+    fn a_site_stays_learned_only_while_processes_use_it_often() {
+        for (calls, expected) in [(1, 32), (LEARNED_STOPS, 97)] {
+            let mut sites = HotSites::default();
+            assert!(!patches(&mut sites, LEARNED_STOPS));
+            let patching = (0..100).filter(|_| patches(&mut sites, calls));
+            assert_eq!(patching.count(), expected);
+        }
+    }
 }

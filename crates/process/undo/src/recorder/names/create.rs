@@ -6,18 +6,15 @@
 
 use std::fs::File;
 
-use libc::{O_APPEND, O_EXCL};
+use libc::O_EXCL;
 
 use super::ReservedEntry;
 use crate::error::Context as _;
 use crate::inventory::Role;
 use crate::log::change_set::NodeId;
-use crate::log::grant_table::SlotGuard;
 use crate::log::record::Record;
-use crate::nfs::FileSystem;
-use crate::recorder::grants::Coverage;
 use crate::recorder::{INSPECT, Recorder};
-use crate::{Caller, Creation, Entry, FileId, Location, Outcome, Result, Stat, slot};
+use crate::{Caller, Creation, Entry, FileId, Location, Outcome, Result, Stat};
 
 impl Recorder {
     /// Handles a call that creates a file, directory or other object at the entry `requested`. If
@@ -35,7 +32,7 @@ impl Recorder {
         // If the name is taken, `Outcome::Retry` has it handled as the `open` of an existing file.
         let accepts_existing = matches!(creation, Creation::Open(flags) if flags & O_EXCL == 0);
 
-        let entry = self.examine_entry(caller, requested)?;
+        let entry = self.entry_log().examine(caller, requested)?;
         let Some(entry) = entry.filter(|it| !self.shared_paths.contains(&it.location)) else {
             // The entry cannot be examined, or is never rolled back (as with `--shared`), so the
             // creation needs no record.
@@ -66,10 +63,10 @@ impl Recorder {
         entry: &ReservedEntry<'_>,
         creation: Creation,
     ) -> Result<Outcome> {
-        self.record_state_before_change(entry)?;
-        self.announce_new_occupant(entry)?;
+        self.entry_log().record_state_before_change(entry)?;
+        self.entry_log().announce_new_occupant(entry)?;
         // Wait until those records are durable enough for the change to start.
-        self.wait_before_entry_changes(&[entry])?;
+        self.entry_log().wait_before_entry_changes(&[entry])?;
 
         // `result` is `None` if the thread has died. `was_changed` then inspects the entry.
         let result = caller.execute();
@@ -81,9 +78,9 @@ impl Recorder {
             Ok(Outcome::Proceed)
         } else {
             // Nothing was created, so record that the entry is still unused.
-            self.record_occupant(entry, None);
+            self.entry_log().record_occupant(entry, None);
             // The call is retried if it has failed for lack of space that backups occupy.
-            self.proceed_unless_disk_full(result)
+            self.disk_space().proceed_unless_disk_full(result)
         }
     }
 
@@ -98,17 +95,18 @@ impl Recorder {
         let _reservation = self.reservations.reserve(created.id);
         // The inode may be reused from a deleted file, whose grant must not apply to this one. A
         // failure is not passed on, because the creation has happened and must be recorded.
-        let revocation = self.revoke_grant(created.id);
+        let revocation = self.grants().revoke(created.id);
 
         self.record_new_object(&entry.location, created, creation);
-        self.record_occupant(entry, Some(created.id));
+        self.entry_log().record_occupant(entry, Some(created.id));
 
-        let file_system = self.file_system(entry.parent, &entry.parent_stat);
+        let file_system = self.log.file_system(entry.parent, &entry.parent_stat);
         // If the revocation has failed, the file gets no grant, and its first write is a request.
         if let Creation::Open(open_flags) = creation
             && let Ok(revoked_slot) = revocation
         {
-            self.try_grant_new_file(revoked_slot, created, open_flags, file_system)?;
+            self.grants()
+                .try_grant_new_file(revoked_slot, created, open_flags, file_system)?;
         }
         Ok(())
     }
@@ -124,7 +122,7 @@ impl Recorder {
 
         let state = &mut *self.state();
         let record = Record::Created(created.id, created.kind(), version, creation);
-        self.record(state, record);
+        self.log.record(state, record);
         state
             .inventory_changes
             .on_changed(&self.scratch_space, location, Role::Created);
@@ -132,36 +130,6 @@ impl Recorder {
         // After a rollback, appends that a file already has are dropped. If that applied to a
         // deleted file with this inode, it must not apply to the new one.
         self.shared_logs.forget(created.id);
-    }
-
-    /// Tries to let the program write a file that it has just `created` with `open_flags` on the
-    /// fast path, so that even the first write needs no request to the recorder. `revoked_slot` is
-    /// the slot that the file's inode already has in the table of such grants, if any.
-    fn try_grant_new_file(
-        &self,
-        revoked_slot: Option<SlotGuard<'_>>,
-        created: &Stat,
-        open_flags: i32,
-        file_system: FileSystem,
-    ) -> Result<()> {
-        let device = created.id.device;
-        if !created.is_empty() || !self.can_grant(device, file_system) {
-            return Ok(());
-        }
-
-        // A file server may reject writes only when they are flushed, for lack of space. A grant
-        // then needs a descriptor that reports this, which the first write request will open.
-        if self.may_reject_writes_later(device, file_system) {
-            return Ok(());
-        }
-
-        let mut flags = slot::IS_NEW;
-        if open_flags & O_APPEND != 0 {
-            flags |= slot::APPENDS;
-        }
-        // This lets `collect_finished_file` record the writes to the previously created file.
-        self.state().new_files.push(created.id);
-        self.issue_grant(revoked_slot, created, flags, &Coverage::New)
     }
 
     /// Records and performs a call that makes the entry `requested` a hard link to `file`, so that
@@ -173,31 +141,31 @@ impl Recorder {
         requested: &Entry,
     ) -> Result<Outcome> {
         let stat = Stat::of(file).context(INSPECT)?;
-        let Some(node) = self.find_or_add_node(caller, file, &stat)? else {
+        let Some(node) = self.nodes().find_or_add(caller, file, &stat)? else {
             // The file is not known under any name, as with `O_TMPFILE`, so treat it as created.
             return self.link_unnamed(caller, stat.id, requested);
         };
         let parent_id = requested.stat.id;
         let _parent_reservation = self.reservations.reserve(parent_id);
-        let entry = self.examine_entry(caller, requested)?;
+        let entry = self.entry_log().examine(caller, requested)?;
         let Some(entry) = entry.filter(|it| it.occupant.is_none()) else {
             // No record is needed: the entry is never rolled back, cannot be examined, or exists
             // already, so that the call fails with `EEXIST`.
             return Ok(Outcome::Proceed);
         };
         self.announce_link(&entry, node, &stat)?;
-        self.wait_before_entry_changes(&[&entry])?;
+        self.entry_log().wait_before_entry_changes(&[&entry])?;
 
         // Read the file's existing name now, because the new link will become its current one.
         let source = self.state().changes.location(node);
         let result = caller.execute();
         if entry.was_changed(result) {
-            self.record_occupant(&entry, Some(stat.id));
+            self.entry_log().record_occupant(&entry, Some(stat.id));
             self.on_linked(stat.id, source.as_ref(), &entry.location);
         } else {
-            self.record_occupant(&entry, None);
+            self.entry_log().record_occupant(&entry, None);
         }
-        self.proceed_unless_disk_full(result)
+        self.disk_space().proceed_unless_disk_full(result)
     }
 
     /// Records how to undo the upcoming creation of `entry` as a hard link to the file with `node`
@@ -205,14 +173,14 @@ impl Recorder {
     fn announce_link(&self, entry: &ReservedEntry<'_>, node: NodeId, stat: &Stat) -> Result<()> {
         // `link` will advance the file's status change time, so first check that time for traces of
         // another writer.
-        self.check_status_time(stat);
-        self.record_state_before_change(entry)?;
-        self.announce_new_occupant(entry)?;
+        self.log.check_status_time(stat);
+        self.entry_log().record_state_before_change(entry)?;
+        self.entry_log().announce_new_occupant(entry)?;
 
         // For a file that predates the epoch, the record must be durable first. A rollback could
         // not tell an unrecorded link to it from a link that another process has made.
         if !self.state().changes[node].is_new() {
-            self.journal.require_sync();
+            self.journal.require_sync_before_next_change();
         }
         Ok(())
     }
@@ -228,7 +196,7 @@ impl Recorder {
         let outcome = self.create(caller, requested, Creation::Other)?;
         let state = &mut *self.state();
         if let Some(location) = state.changes.location_of_file(id) {
-            state.hard_links.latest.insert(id.inode, location);
+            state.hard_links.set_latest(id.inode, location);
         }
         Ok(outcome)
     }
@@ -249,7 +217,7 @@ impl Recorder {
         // The link count has changed, so the checkpoint must read the file's metadata again.
         inventory.on_metadata_changed(id);
         // By this name, the file can still be found after the program has deleted `source`.
-        state.hard_links.latest.insert(id.inode, link.clone());
+        state.hard_links.set_latest(id.inode, link.clone());
 
         if let Some(source) = source
             && !scratch_names.is_empty()

@@ -14,20 +14,24 @@
 mod create;
 mod delete;
 mod rename;
+mod victim_backups;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 
-use libc::S_IFDIR;
 use rustix::fs::{OFlags, openat};
 
-use super::Recorder;
+use super::change_log::ChangeLog;
+use super::claims::Claims;
+use super::hidden_files::HiddenFiles;
+use super::nodes::NodeFinder;
 use crate::access::list_names;
 use crate::location::is_hidden_name;
 use crate::log::change_set::{ChangeSet, Node, NodeId};
 use crate::log::record::{Event, Record, hash_name};
 use crate::{Caller, Entry, Error, FileId, Location, Result, Stat, procfs};
+pub(super) use victim_backups::VictimBackups;
 
 /// Listing a directory of this size costs about as much as a sync. That includes the space in the
 /// log, about 3 KiB, which must stay in proportion to the job's changes in a large directory.
@@ -114,7 +118,15 @@ impl ReservedEntry<'_> {
     }
 }
 
-impl Recorder {
+/// Records the changes to directory entries: what each entry refers to before and after a call.
+pub(super) struct EntryLog<'a> {
+    pub(super) log: &'a ChangeLog,
+    pub(super) hidden_files: &'a HiddenFiles,
+    pub(super) nodes: NodeFinder<'a>,
+    pub(super) claims: Claims<'a>,
+}
+
+impl EntryLog<'_> {
     /// Returns the current metadata of the directory that contains the entry `requested`. The
     /// caller must have reserved that directory, so that no other thread of the job changes it.
     fn current_parent_stat(&self, requested: &Entry) -> io::Result<Stat> {
@@ -127,6 +139,7 @@ impl Recorder {
         let has_cached_version =
             |node: &Node| node.is_claimed_or_new() && node.version == cached.version;
         let is_current = self
+            .log
             .state()
             .changes
             .get(cached.id)
@@ -143,7 +156,7 @@ impl Recorder {
     ///
     /// Returns `None` if the call needs no undo records, because the entry is never rolled back or
     /// cannot even be examined. Fails with `Error::Protected` if the entry belongs to Plurix.
-    fn examine_entry<'a>(
+    fn examine<'a>(
         &self,
         caller: &mut dyn Caller,
         requested: &'a Entry,
@@ -155,16 +168,19 @@ impl Recorder {
         else {
             return Ok(None);
         };
-        let Some(parent_node) = self.find_or_add_node(caller, parent, &parent_stat)? else {
+        let Some(parent_node) = self.nodes.find_or_add(caller, parent, &parent_stat)? else {
             // The directory is deleted, belongs to the kernel, or is visible only in a container.
             return Ok(None);
         };
 
-        let recorded_location = self.state().changes.location(parent_node);
+        let recorded_location = self.log.state().changes.location(parent_node);
         let parent_location = match recorded_location {
             Some(location) => location,
             // The job has deleted the directory, or another process has moved it.
-            None => match self.record_directory_location(caller, parent, parent_stat.id)? {
+            None => match self
+                .nodes
+                .record_directory_location(caller, parent, parent_stat.id)?
+            {
                 Some(location) => location,
                 None => return Ok(None),
             },
@@ -182,47 +198,31 @@ impl Recorder {
         }))
     }
 
-    /// Finds the current path of the open `directory` with the identity `id`, adds that path to the
-    /// undo log, and returns it. Returns `None` if only the thread's container can see the
-    /// directory. Fails with `Error::Protected` if the directory belongs to Plurix.
-    fn record_directory_location(
-        &self,
-        caller: &mut dyn Caller,
-        directory: &File,
-        id: FileId,
-    ) -> Result<Option<Location>> {
-        let Some(location) = self.locate(caller, directory) else {
-            return Ok(None);
-        };
-        self.hidden_files.check_unprotected(&location)?;
-        let found = Record::Found(id, S_IFDIR, Some(location.clone()));
-        self.record(&mut self.state(), found);
-        Ok(Some(location))
-    }
-
     /// Records what a rollback needs before the directory entry `entry` changes: the original state
     /// of its parent, and the object that the entry refers to (its occupant). Returns whether there
     /// is an occupant, and whether it is older than this epoch, so that a rollback must put it
     /// back.
     fn record_state_before_change(&self, entry: &ReservedEntry<'_>) -> Result<OccupantAge> {
-        self.ensure_claimed(entry.parent_node, entry.parent, &entry.parent_stat)?;
+        self.claims
+            .ensure_claimed(entry.parent_node, entry.parent, &entry.parent_stat)?;
         let Some(occupant) = entry.occupant else {
             return Ok(OccupantAge::Absent);
         };
 
         // The call will advance the occupant's status change time, so first check that time for
         // traces of another writer.
-        self.check_status_time(&occupant);
+        self.log.check_status_time(&occupant);
 
         // Record the occupant under this name, unless the change set already has its node there.
-        let state = &mut *self.state();
+        let state = &mut *self.log.state();
         let recorded = state.changes.entry_state(entry.parent_node, entry.name);
         let is_occupant_recorded =
             recorded.current.is_some() && recorded.current == state.changes.find(occupant.id);
         if !is_occupant_recorded {
             let parent_location = state.changes.location(entry.parent_node);
             let location = parent_location.map(|parent| parent.child(entry.name));
-            self.record(state, Record::Found(occupant.id, occupant.kind(), location));
+            self.log
+                .record(state, Record::Found(occupant.id, occupant.kind(), location));
         }
 
         if state.changes.get(occupant.id).is_some_and(Node::is_new) {
@@ -235,7 +235,7 @@ impl Recorder {
     /// Announces that the job is about to change `entry`.
     fn announce_entry_change(&self, entry: &ReservedEntry<'_>) {
         let event = Event::EntryChanging(entry.name.to_owned(), entry.occupant_id());
-        self.announce_change(entry.parent_stat.id, event);
+        self.log.announce_change(entry.parent_stat.id, event);
     }
 
     /// Records that the job is about to make the directory entry `entry` refer to another object.
@@ -244,7 +244,7 @@ impl Recorder {
     /// The change therefore waits for a sync, unless the log already has that information. This
     /// also logs a listing of the parent directory once that pays off.
     fn announce_new_occupant(&self, entry: &ReservedEntry<'_>) -> Result<()> {
-        let state = self.state();
+        let state = self.log.state();
         let is_already_logged = entry.is_original_occupant_logged(&state.changes);
         let is_worth_listing = entry.is_parent_worth_listing(&state.changes);
         drop(state);
@@ -255,12 +255,12 @@ impl Recorder {
         }
 
         // A listing saves syncs only while the log is lazy.
-        if is_worth_listing && self.journal.is_lazy() {
+        if is_worth_listing && self.log.journal().is_lazy() {
             self.record_listing(entry)?;
         }
         self.announce_entry_change(entry);
         // Even a listing that was just recorded does not help this change: it is not durable yet.
-        self.journal.require_sync();
+        self.log.journal().require_sync_before_next_change();
         Ok(())
     }
 
@@ -276,8 +276,9 @@ impl Recorder {
         // The hashes may take several records. An empty one marks the listing as complete.
         let end_of_listing: &[u64] = &[];
         for chunk in hashes.chunks(NAMES_MAX).chain([end_of_listing]) {
-            self.journal.make_room_in_ring()?;
-            self.record_event(entry.parent_stat.id, Event::Listed(chunk.to_vec()));
+            self.log.journal().make_room_in_ring()?;
+            self.log
+                .record_event(entry.parent_stat.id, Event::Listed(chunk.to_vec()));
         }
         Ok(())
     }
@@ -292,7 +293,7 @@ impl Recorder {
     fn record_occupants(&self, outcomes: &[(&ReservedEntry<'_>, Option<FileId>)]) {
         for (entry, occupant) in outcomes {
             let event = Event::EntryChanged(entry.name.to_owned(), *occupant);
-            self.record_event(entry.parent_stat.id, event);
+            self.log.record_event(entry.parent_stat.id, event);
         }
 
         // The call has also changed the times of the parent directories. Record them once for each
@@ -302,7 +303,8 @@ impl Recorder {
             let (entry, _) = siblings[0];
             let before = entry.parent_stat;
             if let Ok(after) = Stat::of(entry.parent) {
-                self.record_own_version(before.id, before.version, after.version);
+                self.log
+                    .record_own_version(before.id, before.version, after.version);
             }
         }
     }
@@ -312,8 +314,8 @@ impl Recorder {
     /// # Errors
     /// [`Error::Busy`] if another process has changed one of the entries during a sync.
     fn wait_before_entry_changes(&self, entries: &[&ReservedEntry<'_>]) -> Result<()> {
-        let has_to_sync = self.journal.is_sync_required();
-        self.journal.wait_before_change()?;
+        let has_to_sync = self.log.journal().is_sync_required();
+        self.log.journal().wait_before_change()?;
         // A sync is slow enough for another process to replace an entry, which invalidates the
         // preparations. Record the announced changes as not made, and let the call be retried.
         if has_to_sync && entries.iter().any(|entry| entry.has_other_occupant()) {

@@ -68,10 +68,10 @@ impl Recorder {
         let parent_ids = [requested_from.stat.id, requested_to.stat.id];
         let _parent_reservations = self.reservations.reserve_both(parent_ids);
 
-        // `examine_entry` returns `None` if the entry is never rolled back, or cannot be examined.
+        // `examine` returns `None` if the entry is never rolled back, or cannot be examined.
         let (Some(from), Some(to)) = (
-            self.examine_entry(caller, requested_from)?,
-            self.examine_entry(caller, requested_to)?,
+            self.entry_log().examine(caller, requested_from)?,
+            self.entry_log().examine(caller, requested_to)?,
         ) else {
             return Ok(Outcome::Proceed);
         };
@@ -131,24 +131,27 @@ impl Recorder {
         };
         let victim_backup = self.announce_rename(from, to, moved, effect)?;
         // Wait until those records are durable enough for the rename to start.
-        self.wait_before_entry_changes(&[from, to])?;
+        self.entry_log().wait_before_entry_changes(&[from, to])?;
 
         // Keep other requests from recording paths that this call is about to change.
         let changes_other_paths = effect.changes_other_paths(moved);
         let _rename_lock = if changes_other_paths {
-            Some(self.rename_lock.write())
+            Some(self.locator.lock_for_rename())
         } else {
             None
         };
 
-        let withdraw_announcement =
-            || self.record_occupants(&[(to, to.occupant_id()), (from, Some(moved.id))]);
+        let withdraw_announcement = || {
+            self.entry_log()
+                .record_occupants(&[(to, to.occupant_id()), (from, Some(moved.id))])
+        };
         let result = self
+            .victim_backups()
             .execute_with_backup(caller, to, victim_backup.as_ref())
             .inspect_err(|_| withdraw_announcement())?;
         if !to.was_changed(result) {
             withdraw_announcement();
-            return self.proceed_unless_disk_full(result);
+            return self.disk_space().proceed_unless_disk_full(result);
         }
         self.confirm_rename(from, to, moved, effect);
         if changes_other_paths {
@@ -179,10 +182,10 @@ impl Recorder {
         effect: Effect,
     ) -> Result<Option<BackupName<'a>>> {
         // Record the original state of both directories, and the occupants of both entries.
-        let from_age = self.record_state_before_change(from)?;
-        let to_age = self.record_state_before_change(to)?;
+        let from_age = self.entry_log().record_state_before_change(from)?;
+        let to_age = self.entry_log().record_state_before_change(to)?;
         let victim_backup = match effect {
-            Effect::Replace(victim) => self.prepare_deletion(to, &victim)?,
+            Effect::Replace(victim) => self.victim_backups().prepare_deletion(to, &victim)?,
             Effect::Move | Effect::Exchange(_) => None,
         };
 
@@ -194,8 +197,8 @@ impl Recorder {
         }
 
         // Record that `to` is about to get a new occupant, and `from` is about to lose its own.
-        self.announce_new_occupant(to)?;
-        self.announce_entry_change(from);
+        self.entry_log().announce_new_occupant(to)?;
+        self.entry_log().announce_entry_change(from);
 
         // A rollback must put back each object that predates the epoch, so the record of where it
         // was must be durable first.
@@ -207,7 +210,7 @@ impl Recorder {
         let to_needs_sync = to_age == OccupantAge::PredatesEpoch && !is_recorded_by_backup;
         // A directory move or an exchange can change other objects' paths, so it is always synced.
         if from_needs_sync || to_needs_sync || effect.changes_other_paths(moved) {
-            self.journal.require_sync();
+            self.journal.require_sync_before_next_change();
         }
         Ok(victim_backup)
     }
@@ -222,7 +225,8 @@ impl Recorder {
         effect: Effect,
     ) {
         if let Effect::Exchange(Some(partner)) = effect {
-            self.record_occupants(&[(to, Some(moved.id)), (from, Some(partner.id))]);
+            self.entry_log()
+                .record_occupants(&[(to, Some(moved.id)), (from, Some(partner.id))]);
             // `on_renamed` handles one move at a time, so describe the exchange as three moves
             // through a temporary name. The job cannot use a name with this prefix.
             let spare = to.location.sibling(BACKUP_PREFIX);
@@ -230,7 +234,8 @@ impl Recorder {
             self.on_renamed(moved, &from.location, &to.location);
             self.on_renamed(&partner, &spare, &from.location);
         } else {
-            self.record_occupants(&[(to, Some(moved.id)), (from, None)]);
+            self.entry_log()
+                .record_occupants(&[(to, Some(moved.id)), (from, None)]);
             if let Effect::Replace(victim) = effect {
                 self.on_deleted(to, &victim);
             }
@@ -290,7 +295,8 @@ impl Recorder {
         if is_new || state.changes.is_forfeited {
             return false;
         }
-        self.record(state, Record::Found(stat.id, stat.kind(), Some(location)));
+        self.log
+            .record(state, Record::Found(stat.id, stat.kind(), Some(location)));
         true
     }
 }

@@ -145,14 +145,19 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    /// Preserves the file `id` for the user if `location`, which is about to be deleted, is the
-    /// last link to its inode from the checkpoint. The scan has counted another link, but that may
-    /// be a different file, which another process has put under the old name.
-    fn salvage_if_last_link(&mut self, id: NodeId, location: &Location) -> Result<()> {
+    /// Preserves the file of `node` for the user if `location`, which is about to be deleted, is
+    /// the last link to its inode from the checkpoint.
+    ///
+    /// A rollback deletes a name of an old file without a backup only if its scan has found another
+    /// name for that file. But another process may have put a different file under that name.
+    fn salvage_if_last_link(&mut self, node: NodeId, location: &Location) -> Result<()> {
+        let Some(original) = self.scan.changes[node].id else {
+            return Ok(());
+        };
+        let is_last_link = |stat: Stat| stat.links == 1 && stat.id.inode == original.inode;
         let path = self.context.root.resolve(location);
-        let logged_inode = self.scan.changes[id].id.unwrap_or_default().inode;
         if let Ok(file) = open(&path, OFlags::PATH | OFlags::NOFOLLOW)
-            && Stat::of(&file).is_ok_and(|it| it.links == 1 && it.id.inode == logged_inode)
+            && Stat::of(&file).is_ok_and(is_last_link)
         {
             let result = self.copies.salvage_before_deletion(&file, location);
             result.map_err(|error| self.failure(location, error))?;

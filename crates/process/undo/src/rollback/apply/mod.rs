@@ -287,7 +287,7 @@ impl Rollback<'_> {
         }
 
         // Wait until these records are durable.
-        journal.require_sync();
+        journal.require_sync_before_next_change();
         journal.wait_before_change()?;
         Ok(objects)
     }
