@@ -100,7 +100,9 @@ fn replica_whose_final_checkpoint_fails_reports_a_failed_backup() {
         "page-server --dir {heap} --listen unix:{dir}/0.socket --peers {peers} \
          --checkpoint-interval 60min --backup-to {dir}/backup"
     ));
-    Ledger::join(&peers).unwrap().change_until(5);
+    // Server 0 may have been the leader, so the station must wait for an election.
+    let station = crate::common::join(&peers);
+    Ledger::open(station).unwrap().change_until(5);
     wait_until("replication", || {
         page_servers(&peers).iter().all(|it| it["lag"] == 0)
     });

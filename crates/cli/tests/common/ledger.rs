@@ -27,7 +27,11 @@ impl Ledger {
     pub(crate) fn join(address: &str) -> Result<Self> {
         let mut options = Options::default();
         options.connect_timeout = Duration::ZERO;
-        let mut station = Station::join(&address.parse().unwrap(), options)?;
+        Self::open(Station::join(&address.parse().unwrap(), options)?)
+    }
+
+    /// Like [`join`](Self::join), for a `station` that has joined already.
+    pub(crate) fn open(mut station: Station) -> Result<Self> {
         let cells = station.transaction(|tx| {
             if let Ok(cells) = tx.root("ledger") {
                 return Ok(cells);

@@ -39,7 +39,7 @@ impl Sandbox {
     }
 
     #[track_caller]
-    fn wait_for_status(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    pub(super) fn wait_for_status(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         wait_for(what, || {
             let status = self.plurix("status ../heap --json").output;
             serde_json::from_slice(&status).ok().filter(&holds)

@@ -321,6 +321,28 @@ fn threads_that_mostly_communicate_return_to_one_station() {
 }
 
 #[test]
+fn status_explains_why_a_second_station_brings_no_gain() {
+    let cases = [
+        ("sleep 600", "no process has several threads"),
+        ("../sharing", "the threads wait for"),
+    ];
+    for (program, bottleneck) in cases {
+        let flags = "-DROUNDS=500000000 -Wl,--no-as-needed -lgomp";
+        let sandbox = Sandbox::with_program("sharing.c", flags);
+        let run = sandbox.start(&format!(
+            "exec $PLURIX run --dir ../heap --stations 2 {program}"
+        ));
+        sandbox.wait_for_status(bottleneck, |status| {
+            let reported = status["distribution"]["bottleneck"].as_str();
+            reported.is_some_and(|it| it.starts_with(bottleneck))
+        });
+        run.preempt();
+        let status = sandbox.native("$PLURIX status ../heap");
+        assert_contains(status.text(), "of one station), because");
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn slow_threads_that_exit_concurrently_cause_no_rollback() {
     let sandbox = Sandbox::with_program("joins.c", "");
@@ -342,9 +364,31 @@ fn only_a_hard_limit_on_the_address_space_prevents_distribution() {
 }
 
 #[test]
-fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
+fn threads_that_access_shared_memory_return_to_one_station_with_a_warning() {
     let sandbox = Sandbox::with_program("process.c", "");
     let outcome = sandbox.native(&format!("STEPS_DELAY=2000 $PLURIX run {ON} 2 ../process"));
     outcome.assert_prints(sandbox.native("../process").text());
-    assert_contains(&outcome.log, "runs on one station while it maps memory");
+    assert_contains(
+        &outcome.log,
+        "accesses memory that is mapped with MAP_SHARED",
+    );
+}
+
+#[test]
+fn sockets_an_idle_semaphore_and_a_mapped_input_leave_the_threads_distributed() {
+    let sandbox = Sandbox::with_program("ordinary_io.c", "");
+    // A file in memory can change without a trace, so the nodes do not cache it.
+    if sandbox.native("stat -f -c %T .").text() == "tmpfs\n" {
+        return plurix_skip::skip("disk", "the temporary directory is in memory");
+    }
+    let mut run = sandbox.start(&format!("DISTRIBUTED=1 exec {RUN} {ON} 2 ../ordinary_io"));
+    run.advance();
+    assert!(!run.log().contains("one station"), "{}", run.log());
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_equals(&sandbox.native("../ordinary_io"));
+    assert_contains(&outcome.log, "maps a file that changes");
+    assert_contains(
+        &outcome.log,
+        "accesses memory that is mapped with MAP_SHARED",
+    );
 }

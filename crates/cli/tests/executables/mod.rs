@@ -17,6 +17,7 @@ mod profile;
 mod scripts;
 mod sharing;
 mod soak;
+mod srun;
 mod stops;
 mod streams;
 mod surroundings;

@@ -68,7 +68,7 @@ fn obstacles_are_reported_before_a_checkpoint_is_due() {
 }
 
 /// Returns shell commands that wait at the hold point with this `number`.
-fn hold(number: u32) -> String {
+pub(super) fn hold(number: u32) -> String {
     format!("echo point {number} >&2; until [ -e ../{number} ]; do sleep 0.05; done")
 }
 
@@ -116,15 +116,22 @@ fn tasks_outside_the_job_are_repeated_only_on_request() {
 fn an_early_checkpoint_follows_tasks_outside_the_job() {
     let sandbox = Sandbox::new();
     let (before, after) = (hold(1), hold(2));
-    let mut run = sandbox.start(&format!(
-        "cp /bin/true ../srun; exec {JOB} sh -c '{before}; ../srun step; {after}'"
-    ));
+    let script = format!("exec {JOB} sh -c '{before}; ../srun step; {after}'");
+    // A new job takes checkpoints of its own at first. A resumed one follows the interval.
+    let mut run = sandbox.start(&format!("cp /bin/true ../srun; {script}"));
     run.wait_for_log("point 1");
-    run.checkpoint_and_release();
+    run.preempt();
+    let mut run = sandbox.start(&script);
+    run.wait_for_log(RESTORED);
+    let log = run.log();
+    let (_, rest) = log.split_once(RESTORED).unwrap();
+    let restored: u64 = rest.lines().next().unwrap().trim().parse().unwrap();
+
+    sandbox.release(1);
     run.wait_for_log("point 2");
-    wait_until("an early checkpoint", || run.checkpoints() >= 2);
+    wait_until("an early checkpoint", || run.checkpoints() > restored);
     let outcome = run.kill_and_finish();
-    outcome.assert_fails(0, RESTORED);
+    outcome.assert_fails(0, &format!("{RESTORED} {}", restored + 1));
     outcome.assert_logs("may repeat", false);
 }
 

@@ -292,6 +292,21 @@ fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
 }
 
 #[test]
+fn a_truncation_is_noticed_while_the_job_writes_continuously() {
+    let sandbox = Sandbox::new();
+    let program = "i=0; until [ -e ../1 ]; do echo $((i += 1)); done; echo $i >count";
+    let run = sandbox.start(&format!("exec {JOB} sh -c '{program}' >out"));
+    wait_until("output", || read_output(&sandbox).contains("\n20000\n"));
+    fs::write(sandbox.0.join("job/out"), "").unwrap();
+    wait_until("more output", || !read_output(&sandbox).is_empty());
+    sandbox.release(1);
+    let outcome = run.finish();
+    outcome.assert_fails(0, "was truncated");
+    let expected = sandbox.native("seq $(cat ../job/count)");
+    assert!(read_output(&sandbox) == expected.text(), "{}", outcome.log);
+}
+
+#[test]
 fn standard_error_is_complete_after_it_leaves_a_shared_file() {
     let sandbox = Sandbox::with_program("stops.c", "");
     let job = format!("exec {JOB} {RELAYED} ../stops default >out");

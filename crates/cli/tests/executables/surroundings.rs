@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::{Outcome, RESTORED, Run, Sandbox};
 use crate::common::signals::{process_tree, signal_all, signal_all_once};
-use crate::common::{concurrently, require_root};
+use crate::common::{concurrently, require_root, wait_until};
 use crate::launcher::script;
 
 /// With this interval, only requested and final checkpoints are taken.
@@ -184,6 +184,24 @@ fn only_the_wall_clock_counts_the_time_in_the_queue() {
     let (wall, monotonic) = (times[2] - times[0], times[3] - times[1]);
     assert!(monotonic > 0.0, "{times:?}");
     assert!(wall - monotonic > WAIT.as_secs_f64() / 2.0, "{times:?}");
+}
+
+#[test]
+fn a_job_that_finishes_at_its_time_limit_succeeds_in_the_next_run() {
+    let sandbox = Sandbox::new();
+    let command = format!("exec {JOB} sh -c '{HOLD}; echo done'");
+    let mut run = sandbox.start(&command);
+    run.wait_for_log("point 1");
+    // The launcher then learns of the job's end and of the signal at the same time.
+    run.signal(Signal::STOP);
+    sandbox.release(1);
+    wait_until("the end of the program", || run.program().is_none());
+    run.signal(Signal::TERM);
+    run.signal(Signal::CONT);
+    run.finish();
+
+    sandbox.run(&command).assert_prints("done\n");
+    sandbox.run(&command).assert_fails(1, "may be out of date");
 }
 
 #[test]

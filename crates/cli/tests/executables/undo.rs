@@ -118,21 +118,35 @@ fn replaced_backups_are_refused() {
     }
     assert!(run.kill_program());
     sandbox.release(2);
-    while !backups.is_empty() {
+    while let Some(backup) = backups.pop() {
         let outcome = run.finish();
         outcome.assert_fails(1, "was deleted or replaced");
-        // A deleted file is reported under its own name.
-        let is_named = |it: &PathBuf| {
-            outcome
-                .log
-                .contains(it.to_str().unwrap().rsplit('-').next().unwrap())
-        };
-        let backup = backups.remove(backups.iter().position(is_named).unwrap());
+        outcome.assert_logs(".plurix-undo", false);
         fs::rename(aside(&backup), backup).unwrap();
         run = sandbox.start(&script);
     }
     run.finish()
         .assert_equals(&sandbox.native("../undo backups"));
+}
+
+#[test]
+fn job_whose_backups_are_deleted_can_continue_with_its_files_as_they_are() {
+    let sandbox = Sandbox::with_program("undo.c", "");
+    let script = |action| format!("{RUN} --on-conflict {action} ../undo backups");
+    let mut run = sandbox.start(&script("stop"));
+    run.advance();
+    sandbox.run_freely("rm -r .plurix-undo-*").assert_prints("");
+    assert!(run.kill_program());
+    fs::write(sandbox.0.join("started"), "").unwrap();
+    sandbox.release(2);
+    run.finish()
+        .assert_fails(1, "large0: the job has changed it");
+    let outcome = sandbox.run(&script("roll-back"));
+    outcome.assert_fails(1, "use '--on-conflict keep'");
+    // The program repeats the deletion of this file, whose backup is gone too.
+    sandbox.run_freely("touch small0").assert_prints("");
+    let outcome = sandbox.run(&script("keep"));
+    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
 }
 
 #[test]

@@ -152,7 +152,7 @@ macro_rules! workloads {
         fn $name() {
             let mut failures = vec![(Failure::Kill, [20, 90]), (Failure::Stop, [10, 85])];
             failures.push((Failure::HostLoss, [10, 90]));
-            if stringify!($name) != "lammps" {
+            if !$requirement.contains("mpi") {
                 failures.extend(["docker", "rhel8"].map(|it| (Failure::Restricted(it), [10, 90])));
             }
             test($requirement, concat!("../workloads.sh ", stringify!($name)), &failures);
@@ -168,6 +168,8 @@ workloads! {
     sklearn: "/usr/bin/python3 -c 'import sklearn'",
     asyncio: "command -v /usr/bin/python3",
     lammps: "command -v mpirun && command -v lmp",
+    lammps_with_srun: "command -v mpirun && command -v lmp",
+    mpich_with_srun: "command -v mpicc.mpich && command -v mpiexec.mpich",
 }
 
 #[test]

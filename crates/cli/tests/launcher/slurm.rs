@@ -29,6 +29,10 @@ struct Slurm {
 impl Slurm {
     /// Starts the Slurm daemons. Returns `None` if the test must be skipped.
     fn start() -> Option<Self> {
+        Self::with_cpus_per_node(1)
+    }
+
+    fn with_cpus_per_node(cpus: usize) -> Option<Self> {
         require_root("slurmd needs root").then_some(())?;
         let programs = ["munged", "slurmctld", "slurmd"];
         let has_programs = programs.iter().all(|it| require_program(it, &["-V"]));
@@ -49,7 +53,7 @@ impl Slurm {
              SlurmdParameters=config_overrides\nSchedulerParameters=batch_sched_delay=0,sched_interval=2\n"
         );
         for (number, host) in network.hosts().iter().enumerate() {
-            config += &format!("NodeName=node{number} NodeAddr={} CPUs=1\n", host.ip);
+            config += &format!("NodeName=node{number} NodeAddr={} CPUs={cpus}\n", host.ip);
         }
         config += "PartitionName=all Nodes=ALL Default=YES State=UP\n\
                    PartitionName=shared Nodes=node0 OverSubscribe=FORCE:4 State=UP\n";
@@ -163,7 +167,7 @@ fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
 
 #[test]
 #[ignore = "slow"]
-fn slow_a_step_of_srun_does_not_run_twice_after_a_failure() {
+fn slow_a_step_of_the_real_srun_does_not_run_twice_after_a_failure() {
     let Some(slurm) = Slurm::start() else {
         return;
     };
@@ -172,7 +176,7 @@ fn slow_a_step_of_srun_does_not_run_twice_after_a_failure() {
     let step = "echo first >>log; kill -KILL $1; until [ -e ended ]; do sleep 0.1; done
         echo second >>log";
     let script = r#"#!/bin/sh
-        plurix run --dir job sh -c 'srun sh step.sh $$; :'
+        plurix run --dir job sh -c 'srun --time=5 sh step.sh $$; :'
         echo "exit $?"; touch ended; until grep -q second log; do sleep 0.1; done"#;
     write_file(dir, "step.sh", step.as_bytes());
     write_file(dir, "job.sh", script.as_bytes());
@@ -181,8 +185,38 @@ fn slow_a_step_of_srun_does_not_run_twice_after_a_failure() {
     slurm.wait_until_idle(|| read("log"));
     let output = read("out");
     assert_eq!(read("log"), "first\nsecond\n", "{output}");
-    assert_contains(&output, "outside the job: `srun sh step.sh");
+    assert_contains(&output, "outside the job: `srun --time=5 sh step.sh");
     assert_contains(&output, "exit 1\n");
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_steps_inside_a_job_behave_like_those_of_slurm() {
+    let Some(slurm) = Slurm::with_cpus_per_node(2) else {
+        return;
+    };
+    let dir = slurm.network.dir();
+    let steps = r#"show='echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_STEP_NUM_TASKS \
+            $SLURM_CPUS_ON_NODE $SLURM_CPUS_PER_TASK $SLURM_GTIDS $SLURM_STEP_NODELIST $PMI_RANK $A'
+        for options in '' -n1 '-n1 -c1' '-N1 -n1 --exclusive' '-n3 -O' --mpi=pmi2 --export=ALL,A=b
+        do srun $options sh -c "$show" | sort; done
+        seq 2 | srun --label cat | sort; seq 2 | srun --input=1 cat; srun -n1 -l printf end
+        srun -n1 --chdir=/usr pwd
+        srun --output=out-%2t sh -c 'echo $SLURM_PROCID; echo error >&2'; sort out-00 out-01
+        srun sh -c 'exit $((SLURM_PROCID + 3))'; echo $?
+        srun sh -c '[ $SLURM_PROCID = 0 ] && kill -USR1 $$; exit 200'; echo $?
+        srun -n1 missing; echo $?; srun -n3 true; echo $?"#;
+    let script = r#"#!/bin/sh
+        sh steps.sh >native; plurix run --dir job sh steps.sh >protected
+        srun -n1 sh -c 'echo $SLURM_STEP_ID' >next-step"#;
+    write_file(dir, "steps.sh", steps.as_bytes());
+    write_file(dir, "job.sh", script.as_bytes());
+    assert_succeeds(&mut slurm.client("sbatch", "--nodes=1 --ntasks=2 --output=out job.sh"));
+    let read = |name| fs::read_to_string(dir.join(name)).unwrap_or_default();
+    slurm.wait_until_idle(|| read("native") + &read("protected"));
+    assert_eq!(read("protected"), read("native"), "{}", read("out"));
+    // Slurm has run the 15 native steps and the one of Plurix's agent, but none of the job's.
+    assert_eq!(read("next-step"), "16\n", "{}", read("out"));
 }
 
 /// Tasks 1 and 2 of an array need three minutes. Task 3 holds a device that prevents checkpoints.

@@ -105,8 +105,44 @@ thermo_modify flush yes
 run $((size * 250))
 write_dump all atom result modify sort id
 END
-    mpirun -np 2 --oversubscribe --bind-to none --mca mpi_yield_when_idle 1 lmp -in melt.in -log none |
+    OMPI_MCA_mpi_yield_when_idle=1 ${launch:-mpirun -np 2 --oversubscribe --bind-to none} lmp -in melt.in -log none |
         grep --line-buffered -E '^ +[0-9]+ +[0-9]'
+}
+
+# Under Plurix, pretends that the script has an allocation, and creates ../srun. Fails in a
+# native run, which has no Slurm and must use the launcher of its MPI library.
+enter_allocation() {
+    grep -q '^TracerPid:.[1-9]' /proc/self/status || return
+    export SLURM_JOB_ID=$RANDOM$RANDOM SLURM_JOB_NUM_NODES=1 SLURM_JOB_CPUS_PER_NODE=2
+    export SLURM_JOB_NODELIST=node SLURMD_NODENAME=node
+    cp /bin/false ../srun
+}
+
+run_lammps_with_srun() {
+    if enter_allocation; then launch="../srun -n 2 --mpi=pmix"; fi
+    run_lammps
+}
+
+run_mpich_with_srun() {
+    mpicc.mpich -x c -o ../sum - <<END
+#include <mpi.h>
+#include <stdio.h>
+#include <unistd.h>
+int main(void) {
+    int rank, sum = 0;
+    MPI_Init(0, 0);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    for (int round = 0; round < $((size * 100)); round++, usleep(30000)) {
+        int term = sum % 1000 + rank + 1;
+        MPI_Allreduce(&term, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
+        if (rank == 0) dprintf(1, "%d\n", sum);
+    }
+    return MPI_Finalize();
+}
+END
+    launch=mpiexec.mpich
+    if enter_allocation; then launch="../srun --mpi=pmi2"; fi
+    $launch -n 2 ../sum | tee result
 }
 
 "run_$1" | while read -r; do echo "$EPOCHREALTIME"; done >progress
