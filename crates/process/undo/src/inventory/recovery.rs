@@ -135,7 +135,7 @@ impl Recovery {
 
     /// Returns whether the job has renamed or deleted `file`, or a directory above it, since the
     /// checkpoint.
-    pub(super) fn is_renamed_or_deleted(&self, file: &Location) -> bool {
+    pub(super) fn was_renamed_or_deleted_by_job(&self, file: &Location) -> bool {
         file.ancestors()
             .any(|it| self.renamed_or_deleted.contains(&it))
     }
@@ -150,7 +150,7 @@ impl Recovery {
             .is_some_and(|it| it.stored.is_some());
         // The name must be free after the rollback, which removes what the job has put there.
         let is_vacant =
-            self.is_renamed_or_deleted(file) || Status::at(&root.resolve(file)).is_none();
+            self.was_renamed_or_deleted_by_job(file) || Status::at(&root.resolve(file)).is_none();
         self.catalog.scratch_space.is_scratch(file) || (is_stored && is_vacant)
     }
 }

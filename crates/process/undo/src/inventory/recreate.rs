@@ -295,7 +295,7 @@ impl Recovery {
     pub(super) fn prepare_scratch_directories(&self, root: &Root) -> Result<()> {
         for (location, entry) in self.catalog.scratch_directories() {
             // The rollback must first undo the job's rename or deletion of the directory.
-            if self.is_renamed_or_deleted(location) {
+            if self.was_renamed_or_deleted_by_job(location) {
                 continue;
             }
             if let Some(now) = Status::at(&root.resolve(location)) {

@@ -272,7 +272,7 @@ impl Recovery {
         }
         let exists = Status::at(file.path()).is_some_and(|now| now.kind() == entry.status.kind());
         // The rollback brings back a file that the job itself has renamed or deleted.
-        !exists && !self.is_renamed_or_deleted(file)
+        !exists && !self.was_renamed_or_deleted_by_job(file)
     }
 
     /// Turns unused staged files that are missing into unlisted ones, so that the restore neither

@@ -66,7 +66,7 @@ impl Recovery {
         file: &Location,
         whereabouts: Whereabouts,
     ) -> Option<Location> {
-        if self.is_renamed_or_deleted(file) {
+        if self.was_renamed_or_deleted_by_job(file) {
             // The rollback moves the file back, unless it or a directory on its old path is gone.
             let is_gone = |ancestor: Location| scan.locate_old_path(&ancestor).location.is_none();
             if file.ancestors().any(is_gone) {
@@ -195,7 +195,7 @@ impl Recovery {
         for &file in open_files {
             let is_listed = self.catalog.entries.contains_key(file);
             // The rollback brings back what the job itself has renamed or deleted.
-            if is_listed || self.is_renamed_or_deleted(file) {
+            if is_listed || self.was_renamed_or_deleted_by_job(file) {
                 continue;
             }
             if Status::at(&root.resolve(file)).is_none() {
@@ -214,7 +214,7 @@ impl Recovery {
         for (directory, entry) in &self.catalog.entries {
             let is_open = entry.status.kind() == libc::S_IFDIR && entry.usage != Usage::Closed;
             // The restore brings back scratch directories, and those that the job has removed.
-            if !is_open || entry.is_scratch || self.is_renamed_or_deleted(directory) {
+            if !is_open || entry.is_scratch || self.was_renamed_or_deleted_by_job(directory) {
                 continue;
             }
             let Some(now) = Status::at(&root.resolve(directory)) else {
@@ -228,8 +228,9 @@ impl Recovery {
         Ok(conflicts)
     }
 
-    /// Returns a conflict for each scratch directory that another process has renamed, in order to
-    /// put one with other files in its place.
+    /// Returns a conflict for each scratch directory that another process has replaced: the
+    /// original inode now has a sibling name, and the directory at the original name contains files
+    /// that the checkpoint does not list.
     ///
     /// Another inode alone proves nothing, because each host has its own scratch space, and a batch
     /// script may create the directory again.
@@ -240,16 +241,19 @@ impl Recovery {
             let is_original = |path: &Path| {
                 Status::at(path).is_some_and(|it| it.id.is_same_inode(entry.status.id))
             };
-            if is_original(&path) || self.is_renamed_or_deleted(directory) {
+            if is_original(&path) || self.was_renamed_or_deleted_by_job(directory) {
                 continue;
             }
             let is_unknown = |child: fs::DirEntry| {
                 let location = root.locate(&child.path());
                 !self.catalog.entries.contains_key(&location)
             };
-            let mut siblings = readable_entries(root.resolve(&directory.parent()));
-            if readable_entries(&path).any(is_unknown) && siblings.any(|it| is_original(&it.path()))
-            {
+            let has_unknown_files = readable_entries(&path).any(is_unknown);
+            let original_is_sibling = || {
+                let mut siblings = readable_entries(root.resolve(&directory.parent()));
+                siblings.any(|it| is_original(&it.path()))
+            };
+            if has_unknown_files && original_is_sibling() {
                 let name = root.describe(directory);
                 conflicts.push(format!("{name}: {REPLACED_DIRECTORY}"));
             }

@@ -50,21 +50,24 @@ impl ChangeSet {
     /// Applies the result of the job's announced change to the directory entry `entry`, which now
     /// refers to `occupant`, or to nothing. The entry is then no longer pending.
     pub(super) fn on_entry_changed(&mut self, entry: Place, occupant: Option<FileId>) {
-        // Do not use `find`, which skips an object that was just created and has no name yet.
-        let occupant = occupant.and_then(|id| self.by_id.get(&id).copied());
+        // Do not use `find`, which skips an object that was just created and has no name yet. An
+        // object without a node cannot be rolled back, so it counts as no occupant.
+        let occupant_node = occupant.and_then(|id| self.by_id.get(&id).copied());
 
         // An object that has a name already is being renamed or linked, rather than created. That
         // advances its status change time, which must not be blamed on another process.
-        if let Some(node) = occupant
+        if let Some(node) = occupant_node
             && !self[node].names.is_empty()
         {
             self.expect_status_change(entry.directory, node);
         }
 
-        let state = if occupant == self.entry_state_at(&entry).current {
+        // A call that has failed leaves the occupant as it was, and only ends the pending change.
+        let is_unchanged = occupant_node == self.entry_state_at(&entry).current;
+        let state = if is_unchanged {
             self.ensure_entry_state(entry)
         } else {
-            self.on_occupant_changed(entry, occupant)
+            self.on_occupant_changed(entry, occupant_node)
         };
         state.is_pending = false;
     }
