@@ -15,6 +15,7 @@ pub(crate) mod signal_origin;
 pub(crate) mod socket;
 pub(crate) mod spawn;
 pub(crate) mod termination_signals;
+pub(crate) mod wait_timer;
 
 use std::fs::File;
 use std::io;

@@ -391,7 +391,8 @@ fn exit_like_child() -> ! {
 /// signalfd for them.
 fn create_signalfd() -> io::Result<OwnedFd> {
     let mask = 1_u64 << (libc::SIGCHLD - 1) | termination_signals::STOP_SIGNALS;
-    set_signal_mask(mask)?;
+    // Only a thread that is in a limited wait may be interrupted.
+    set_signal_mask(mask | super::signal_bit(super::wait_timer::SIGNAL))?;
     super::descriptors::signalfd(mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK)
 }
 

@@ -9,7 +9,7 @@ use libc::{c_long, c_uint};
 use zerocopy::{FromBytes, FromZeros as _, IntoBytes};
 
 use super::abi::{Rseq, SignalInfo};
-use super::{Pid, check};
+use super::{Pid, check, wait_timer};
 use crate::arch::{AUDIT_ARCH, Registers, SYSCALL_BYTES};
 
 const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
@@ -139,7 +139,22 @@ impl Stop {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Wait {
     ForEvent,
+    /// For at most [`wait_timer::PERIOD`]. The timer must be [available](wait_timer::is_available).
+    Briefly,
     Never,
+}
+
+impl Wait {
+    /// Makes a `call` of `waitpid` or `waitid` with the flags for this way of waiting, and returns
+    /// its result. A brief wait that times out returns zero, as `WNOHANG` does without an event.
+    fn perform(self, call: impl FnOnce(libc::c_int) -> libc::c_int) -> io::Result<c_long> {
+        let own_threads = libc::__WALL | libc::__WNOTHREAD;
+        match self {
+            Self::ForEvent => check(call(own_threads)),
+            Self::Briefly => Ok(wait_timer::limit(|| check(call(own_threads)))?.unwrap_or(0)),
+            Self::Never => check(call(own_threads | libc::WNOHANG)),
+        }
+    }
 }
 
 thread_local! {
@@ -213,10 +228,12 @@ struct PendingEvent {
 /// Returns the next event of the threads that `id_type` and `id` select, as in `waitid(2)`, without
 /// collecting it. Returns `None` if there is none and `wait` forbids blocking.
 fn peek_event(id_type: libc::idtype_t, id: Pid, wait: Wait) -> io::Result<Option<PendingEvent>> {
-    let flags = wait_flags(wait) | libc::WEXITED | libc::WNOWAIT;
     let mut info = SignalInfo::new_zeroed();
-    // SAFETY: `info` has the size of `siginfo_t`.
-    check(unsafe { libc::waitid(id_type, id as libc::id_t, (&raw mut info).cast(), flags) })?;
+    wait.perform(|flags| {
+        let flags = flags | libc::WEXITED | libc::WNOWAIT;
+        // SAFETY: `info` has the size of `siginfo_t`.
+        unsafe { libc::waitid(id_type, id as libc::id_t, (&raw mut info).cast(), flags) }
+    })?;
     // `sender` is the `si_pid` field, which stays zero if there is no event.
     if info.sender == 0 {
         return Ok(None);
@@ -229,21 +246,13 @@ fn peek_event(id_type: libc::idtype_t, id: Pid, wait: Wait) -> io::Result<Option
     }))
 }
 
-fn wait_flags(wait: Wait) -> libc::c_int {
-    let own_threads = libc::__WALL | libc::__WNOTHREAD;
-    match wait {
-        Wait::ForEvent => own_threads,
-        Wait::Never => own_threads | libc::WNOHANG,
-    }
-}
-
 /// Collects the next event of the traced thread `wanted`, or of any thread for -1. Returns the
 /// thread and its event, or `None` if there is none and `wait` forbids blocking.
 pub(crate) fn wait_for(wanted: Pid, wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
-    let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(wait)) };
-    let tid = check(tid)? as Pid;
+    let call = |flags| unsafe { libc::waitpid(wanted, &raw mut status, flags) };
+    let tid = wait.perform(call)? as Pid;
     let has_event = tid != 0;
     if !has_event {
         return Ok(None);

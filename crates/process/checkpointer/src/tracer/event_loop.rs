@@ -13,6 +13,8 @@ use super::accept::SWEEP_PERIOD;
 use super::polling::POLL_WINDOW;
 use super::{Exit, Host, ProcessTree, ignore_gone};
 use crate::error::{Context as _, Error, Result};
+use crate::sys::ptrace::Wait;
+use crate::sys::wait_timer;
 
 /// Maximum number of events between two checks of the caller's wake-up descriptor.
 const EVENTS_PER_POLL: u32 = 32;
@@ -27,6 +29,8 @@ impl ProcessTree {
         let mut handled_events = 0;
         let mut last_event_at = Instant::now();
         let mut last_sweep_at = last_event_at;
+        // A paused job has no events, and waits for the caller's next step.
+        let is_paused = self.tasks.iter().any(|task| task.is_paused);
         while !self.has_ended() {
             // The home's own event loop takes over while threads run on other hosts, and when an
             // attempt to move them there is due.
@@ -47,7 +51,12 @@ impl ProcessTree {
                 last_event_at = Instant::now();
             }
 
-            let is_woken = match self.events.try_next()? {
+            let wait = if is_paused {
+                Wait::Never
+            } else {
+                self.choose_wait(last_event_at)
+            };
+            let is_woken = match self.events.next_within(wait)? {
                 Some((tid, stop)) => {
                     // This sets `polling.is_active` if events are frequent and a core is free.
                     self.events.polling.on_event(last_event_at);
@@ -81,6 +90,24 @@ impl ProcessTree {
             }
         }
         Ok(self.ending.final_exit(&self.tasks))
+    }
+
+    /// Decides whether the loop sleeps in `waitpid`, given the time of the latest event.
+    ///
+    /// That takes one system call for each event, where [`Self::wait_for_activity`] needs four, and
+    /// the kernel hands the stopped thread's core over to the tracer. But only a ptrace event or a
+    /// timeout ends that sleep, so it is used only if a ptrace event is likely to be next.
+    fn choose_wait(&self, last_event_at: Instant) -> Wait {
+        let is_other_work_near = || {
+            let is_due_soon = |delay| delay < wait_timer::PERIOD;
+            !self.io_threads.is_idle() || self.time_until_due().is_some_and(is_due_soon)
+        };
+        let sleeps = self.events.polling.must_sleep_between_events(last_event_at);
+        if sleeps && !is_other_work_near() && wait_timer::is_available() {
+            Wait::Briefly
+        } else {
+            Wait::Never
+        }
     }
 
     /// Passes the output that the program has buffered in shared memory to `host`, if its deadline

@@ -127,17 +127,19 @@ impl Events {
 
     /// Waits for the next event of any thread.
     pub(crate) fn next(&mut self) -> Result<Option<(Pid, Stop)>> {
-        match self.deferred.pop_front() {
-            Some(event) => Ok(Some(event)),
-            None => self.receive(Wait::ForEvent),
-        }
+        self.next_within(Wait::ForEvent)
     }
 
     /// Returns the next event of any thread, if there is one already.
     pub(crate) fn try_next(&mut self) -> Result<Option<(Pid, Stop)>> {
+        self.next_within(Wait::Never)
+    }
+
+    /// Returns the next event of any thread, or `None` if there is none at the end of `wait`.
+    pub(super) fn next_within(&mut self, wait: Wait) -> Result<Option<(Pid, Stop)>> {
         match self.deferred.pop_front() {
             Some(event) => Ok(Some(event)),
-            None => self.receive(Wait::Never),
+            None => self.receive(wait),
         }
     }
 

@@ -2,7 +2,12 @@
 //!
 //! Waking a sleeping core takes longer than most system calls, so polling is faster while events
 //! are frequent. If other threads need the core, polling is suspended with exponential backoff.
+//!
+//! The tracer notices only the threads that the kernel has queued on its own core. The kernel may
+//! instead queue the stages of a pipeline behind each other, because it finds no idle core. Polling
+//! is therefore also suspended when a process starts as many children as there are cores.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Maximum time after an event for which the event loop polls for the next one. It covers the
@@ -23,12 +28,19 @@ const SUSPENSION_MAX: Duration = Duration::from_millis(500);
 /// Number of quick yields after which the next suspension is only half as long. Polling for that
 /// long saves about a [`TIME_SLICE`].
 const QUICK_YIELDS_PER_HALVING: u32 = 2048;
+/// Duration of the suspension for parallel children. It outlasts the pause between two pipelines.
+const SUSPENSION_FOR_CHILDREN: Duration = Duration::from_millis(10);
+
+/// Number of cores that the tracer shares with the job.
+static CORES: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// Whether the tracer polls for events.
 #[derive(Debug, Default)]
 pub(super) struct Polling {
     /// Whether events are frequent, and a core is free to poll for them.
     pub(super) is_active: bool,
+    are_events_frequent: bool,
     /// The tracer does not poll before this time, because all cores are busy.
     suspended_until: Option<Instant>,
     /// The duration of the latest suspension, reduced for the quick yields since then.
@@ -42,9 +54,29 @@ pub(super) struct Polling {
 impl Polling {
     /// Decides at an event whether to poll for the next one, given the time of the previous one.
     pub(super) fn on_event(&mut self, last_event_at: Instant) {
-        let are_events_frequent = last_event_at.elapsed() < FREQUENT_GAP;
-        let is_suspended = self.suspended_until.is_some_and(|end| last_event_at < end);
-        self.is_active = are_events_frequent && !is_suspended;
+        self.are_events_frequent = last_event_at.elapsed() < FREQUENT_GAP;
+        self.is_active = self.are_events_frequent && !self.is_suspended_at(last_event_at);
+    }
+
+    fn is_suspended_at(&self, time: Instant) -> bool {
+        self.suspended_until.is_some_and(|end| time < end)
+    }
+
+    /// Returns whether another event is likely to follow soon, but no core is free to poll for it.
+    pub(super) fn must_sleep_between_events(&self, last_event_at: Instant) -> bool {
+        self.are_events_frequent && !self.is_active && last_event_at.elapsed() < FREQUENT_GAP
+    }
+
+    /// Notes that a process has forked, and now has this number of `children`.
+    pub(super) fn on_fork(&mut self, children: usize) {
+        if children >= *CORES {
+            self.suspend(SUSPENSION_FOR_CHILDREN);
+        }
+    }
+
+    /// Prevents polling for at least `duration`, from the next event on.
+    fn suspend(&mut self, duration: Duration) {
+        self.suspended_until = self.suspended_until.max(Some(Instant::now() + duration));
     }
 
     /// Yields the core. Slow returns mean that other threads need it, which suspends polling.
@@ -52,7 +84,7 @@ impl Polling {
         let start = Instant::now();
         std::thread::yield_now();
         if let Some(suspension) = self.suspension_after_yield(start.elapsed()) {
-            self.suspended_until = Some(Instant::now() + suspension);
+            self.suspend(suspension);
         }
     }
 
@@ -103,6 +135,16 @@ mod tests {
             yields.any(|duration| polling.suspension_after_yield(duration).is_some())
         };
         assert_eq!([50, 1000].map(is_suspended), [true, false]);
+    }
+
+    #[test]
+    fn parallel_children_suspend_polling_once_they_need_all_cores() {
+        let is_suspended = |children: usize| {
+            let (mut polling, forked_at) = (Polling::default(), Instant::now());
+            polling.on_fork(children);
+            polling.is_suspended_at(forked_at)
+        };
+        assert_eq!([*CORES - 1, *CORES].map(is_suspended), [false, true]);
     }
 
     #[test]

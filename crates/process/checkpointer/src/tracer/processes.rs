@@ -45,6 +45,11 @@ impl Processes {
         self.by_id.keys().copied().collect()
     }
 
+    /// Returns the number of running children of process `parent`.
+    pub(super) fn count_children(&self, parent: Pid) -> usize {
+        self.by_id.values().filter(|it| it.parent == parent).count()
+    }
+
     /// Registers process `pid` as a child that `parent` has forked. The child inherits the tracer's
     /// state for `parent`, and the fork is counted in their family.
     ///

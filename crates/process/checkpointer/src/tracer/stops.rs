@@ -322,6 +322,8 @@ impl ProcessTree {
             if is_process {
                 self.processes.on_forked(parent.pid, child);
                 self.processes.get(child).creator = Some(parent.tid);
+                let children = self.processes.count_children(parent.pid);
+                self.events.polling.on_fork(children);
                 // The child may have executed another program already.
                 if !self.processes.get(child).has_executed() {
                     self.tasks.get(child).rseq = self.tasks.get(parent.tid).rseq;
