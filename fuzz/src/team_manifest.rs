@@ -48,6 +48,7 @@ fn update(ordinal: u32) -> ManifestUpdate {
         state: vec![3, 0, 0],
         copies: 2,
         shards: vec![shard(0), shard(1)],
+        zeros: vec![PageRange::new(PageNumber(ordinal + 18), 2)],
     }
 }
 

@@ -43,6 +43,7 @@ impl World {
             _ => TeamCheckpointRequest::EndShard(ShardSummary {
                 state: vec![input.byte()],
                 ranges: (0..input.below(3)).map(|_| weak_range(input)).collect(),
+                zeros: Vec::from_iter(input.rarely(4).then(|| weak_range(input))),
                 checksum: input.near(0),
                 snooped_pages: input.rarely(4).then(|| input.near(1)),
             }),

@@ -7,6 +7,9 @@
 //!   checkpoint 3   shard c: ████████                manifest:  ccccccccaaaabbbb
 //! ```
 //!
+//! Pages that a checkpoint sets to zero leave the manifest. They take no space, and would otherwise
+//! keep their shard alive forever, with all of its superseded pages.
+//!
 //! The WAL holds [`ManifestUpdate`]s, and a heap checkpoint holds the resulting [`TeamManifests`].
 //!
 //! **Invariant**: the live ranges of a manifest's shards are disjoint, and no shard is without one.
@@ -20,7 +23,7 @@ use crate::message::shards::ShardRef;
 use crate::mutant::{self, Mutant};
 
 /// Prefix of the encodings, which ends with their format version.
-const MAGIC: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffM1";
+const MAGIC: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffM2";
 
 /// A shard that a manifest refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -29,7 +32,8 @@ pub struct LiveShard {
     pub shard: ShardRef,
     /// The commit that added the shard.
     pub added: CommitNumber,
-    /// Number of pages in the shard's file, including those that later shards supersede.
+    /// Number of pages with contents in the shard's file, including those that later shards
+    /// supersede.
     pub pages: u64,
     /// The pages that the shard provides, as ascending disjoint ranges.
     pub ranges: Vec<PageRange>,
@@ -59,6 +63,9 @@ pub enum ManifestUpdate {
         copies: u8,
         /// The new shards, each with its pages as ascending disjoint ranges.
         shards: Vec<(ShardRef, Vec<PageRange>)>,
+        /// The pages that older shards no longer provide, as ascending disjoint ranges. They are
+        /// zero, unless a new shard has them.
+        zeros: Vec<PageRange>,
     },
     /// Replaces the latest checkpoint, which has lost a shard, with the previous one.
     FallBack,
@@ -110,9 +117,11 @@ impl TeamManifests {
                 state,
                 copies,
                 shards,
+                zeros,
             } => {
                 self.previous = Some(self.latest.clone()).filter(|it| !it.state.is_empty());
                 (self.latest.state, self.latest.copies) = (state, copies);
+                self.latest.remove_pages(&zeros);
                 self.latest.add_shards(number, shards);
             }
             ManifestUpdate::FallBack => self.latest = self.previous.take().unwrap_or_default(),
@@ -122,6 +131,13 @@ impl TeamManifests {
 }
 
 impl Manifest {
+    /// Removes the ascending `ranges` from all shards. This may leave a shard without pages.
+    fn remove_pages(&mut self, ranges: &[PageRange]) {
+        for shard in &mut self.shards {
+            shard.ranges = subtract(&shard.ranges, ranges);
+        }
+    }
+
     fn add_shards(&mut self, added: CommitNumber, shards: Vec<(ShardRef, Vec<PageRange>)>) {
         let (mut covered, mut new) = (Vec::new(), Vec::new());
         for (shard, ranges) in shards {
@@ -194,7 +210,7 @@ mod tests {
     use crate::ids::{PageNumber, Rank, TeamId};
     use crate::message::shards::ShardId;
 
-    fn commit(ordinal: u32, shards: &[BTreeSet<u32>]) -> ManifestUpdate {
+    fn commit(ordinal: u32, shards: &[BTreeSet<u32>], zeros: &BTreeSet<u32>) -> ManifestUpdate {
         let shard = |(rank, pages): (u16, &BTreeSet<u32>)| {
             let id = ShardId {
                 team: TeamId(1),
@@ -209,6 +225,7 @@ mod tests {
             state: vec![1],
             copies: 2,
             shards: (0..).zip(shards).map(shard).collect(),
+            zeros: PageRange::coalesce(zeros.iter().copied().map(PageNumber)),
         }
     }
 
@@ -216,12 +233,14 @@ mod tests {
         #[test]
         fn each_page_maps_to_one_shard_of_the_last_checkpoint_that_has_it(
             checkpoints in vec(vec(btree_set(0..40_u32, 0..30), 1..4), 1..6),
+            zeros in vec(btree_set(0..40_u32, 0..10), 5),
         ) {
             let (mut manifests, mut expected) = (TeamManifests::default(), BTreeMap::new());
-            for (ordinal, shards) in (1..).zip(&checkpoints) {
+            for ((ordinal, shards), zeros) in (1..).zip(&checkpoints).zip(&zeros) {
                 let (before, number) = (manifests.latest.clone(), CommitNumber(ordinal.into()));
-                let update = ManifestUpdate::from_bytes(&commit(ordinal, shards).to_bytes());
+                let update = ManifestUpdate::from_bytes(&commit(ordinal, shards, zeros).to_bytes());
                 manifests.apply(number, update.unwrap());
+                expected.retain(|page, _| !zeros.contains(page));
                 expected.extend(shards.iter().flatten().map(|page| (*page, ordinal)));
                 let mut found = BTreeMap::new();
                 for live in &manifests.latest.shards {

@@ -12,7 +12,7 @@ use crate::preamble::Metadata;
 
 /// Format version of these files and of the WAL. Checkpoint files and manifests are versioned
 /// separately.
-pub const FORMAT_VERSION: u32 = 5;
+pub const FORMAT_VERSION: u32 = 6;
 
 /// Name of the identity file.
 pub(crate) const NAME: &str = "cluster";

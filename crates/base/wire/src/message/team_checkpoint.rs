@@ -81,6 +81,9 @@ pub struct ShardSummary {
     pub state: Vec<u8>,
     /// The shard's pages, as ascending disjoint ranges. A shard without pages is not stored.
     pub ranges: Vec<PageRange>,
+    /// Those of `ranges` that were last sent without contents, and are therefore zero. They are
+    /// also ascending and disjoint.
+    pub zeros: Vec<PageRange>,
     /// The checksum that the stores have computed.
     pub checksum: u64,
     /// Number of pages that a store had snooped, or `None` if snooping is disabled.

@@ -100,6 +100,30 @@ fn shard_is_reported_once_all_stores_have_it() {
 }
 
 #[test]
+fn the_summary_lists_the_pages_whose_latest_version_is_zero() {
+    let with_bytes = |first, count, bytes_per_page: usize| Pages {
+        range: range(first, count),
+        bytes: vec![1; count as usize * bytes_per_page].into(),
+    };
+    let mut client = uploading(settings(), "a");
+    let batch = vec![
+        with_bytes(0, 2, PAGE_BYTES),
+        with_bytes(1, 4, 0),
+        with_bytes(3, 1, PAGE_BYTES),
+    ];
+    client.on_collected(Some((batch, true)));
+    drain(&mut client);
+    client.handle_store(LINKS[0], StoreResponse::Stored(CHECKSUM));
+    let end = TeamCheckpointRequest::EndShard(ShardSummary {
+        ranges: vec![range(0, 5)],
+        zeros: vec![range(1, 2), range(4, 1)],
+        checksum: CHECKSUM,
+        ..ShardSummary::default()
+    });
+    assert_eq!(drain(&mut client), [CheckpointCommand::Send(end)]);
+}
+
+#[test]
 fn coordinator_sends_its_state_and_an_empty_shard_needs_no_store() {
     let rank = Rank(0);
     let mut client = uploading(CheckpointClientSettings { rank, ..settings() }, "ab");

@@ -195,6 +195,11 @@ impl Fixture {
 
     /// Adds a member's shard to its stores, and reports it as complete.
     fn end_shard_with(&mut self, rank: usize, ranges: Vec<PageRange>) {
+        self.end_shard_with_zeros(rank, ranges, Vec::new());
+    }
+
+    /// Like [`Self::end_shard_with`], where `zeros` are those of `ranges` that have no contents.
+    fn end_shard_with_zeros(&mut self, rank: usize, ranges: Vec<PageRange>, zeros: Vec<PageRange>) {
         let (shard, placed) = self.uploads[rank].as_ref().expect("a shard was begun");
         for store in self.stores.iter_mut().filter(|_| !ranges.is_empty()) {
             let is_placed = placed.contains(&store.address);
@@ -203,6 +208,7 @@ impl Fixture {
         let summary = ShardSummary {
             state: vec![rank as u8 + 7],
             ranges,
+            zeros,
             checksum: CHECKSUM,
             snooped_pages: None,
         };

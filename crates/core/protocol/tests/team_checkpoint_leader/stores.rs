@@ -309,6 +309,24 @@ fn checkpoint_that_needs_a_lost_shard_is_rejected() {
 }
 
 #[test]
+fn zero_pages_keep_neither_their_own_shard_nor_older_ones_alive() {
+    let range = |first, count| PageRange::new(PageNumber(first), count);
+    let mut fixture = Fixture::on_hosts(&[0]);
+    fixture.commit_pages(1, 4, 16);
+    for rank in [0, 1] {
+        fixture.begin_shard(rank, 2, incremental(1), 2);
+    }
+    fixture.end_shard_with_zeros(0, vec![range(0, 16)], vec![range(4, 12)]);
+    fixture.end_shard_with(1, Vec::new());
+    assert_eq!(fixture.inbox(0), committed(2, 2));
+    fixture.inbox(1);
+
+    assert_eq!(fixture.commit_pages(3, 0, 4), committed(3, 3));
+    fixture.begin_shard(0, 4, incremental(3), 4);
+    assert_eq!(fixture.retained(), [3]);
+}
+
+#[test]
 fn stations_are_asked_to_rewrite_the_rest_of_a_half_superseded_shard() {
     let mut fixture = Fixture::on_hosts(&[0]);
     fixture.commit_pages(1, 0, 16);

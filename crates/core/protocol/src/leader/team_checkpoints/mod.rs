@@ -39,7 +39,7 @@ use plurix_wire::message::team_checkpoint::{
 use plurix_wire::message::{PageRange, ToStation};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
-use plurix_wire::team_manifest::{ManifestUpdate, page_count};
+use plurix_wire::team_manifest::{ManifestUpdate, page_count, subtract};
 use plurix_wire::wal_record::Body;
 use plurix_wire::{CommitNumber, Incarnation, PAGE_BYTES, TeamId, WriteSet};
 
@@ -160,9 +160,14 @@ impl TeamCheckpoints {
             return Ok(());
         };
         let ranges = &summary.ranges;
+        let are_valid = |ranges: &[PageRange]| {
+            ranges.iter().all(|range| is_in_heap(*range, cx))
+                && ranges.is_sorted_by(|one, next| one.end() <= u64::from(next.first.0))
+        };
         let is_valid = summary.state.len() <= TEAM_CHECKPOINT_STATE_BYTES_MAX
-            && ranges.iter().all(|range| is_in_heap(*range, cx))
-            && ranges.is_sorted_by(|one, next| one.end() <= u64::from(next.first.0));
+            && are_valid(ranges)
+            && are_valid(&summary.zeros)
+            && subtract(&summary.zeros, ranges).is_empty();
         if !is_valid || shard.summary.is_some() || shard.stores.is_empty() {
             return Err(TeamCheckpointError::Malformed);
         }

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::message::shards::{ShardId, ShardRef, StoreAddress};
 use plurix_wire::message::team_checkpoint::{
     CheckpointBase, ShardHeader, ShardSummary, TeamCheckpointError, TeamCheckpointResponse,
 };
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::team_manifest::ManifestUpdate;
+use plurix_wire::team_manifest::{ManifestUpdate, subtract};
 use plurix_wire::{CommitNumber, Incarnation, PageBytes, PageNumber, TeamId};
 
 use super::discard::DISCARDS;
@@ -81,11 +80,11 @@ impl Shard {
         }
     }
 
-    /// Returns the shard and its pages, unless it is empty or not stored yet.
-    pub(super) fn stored(&self) -> Option<(ShardRef, &[PageRange])> {
+    /// Returns the shard and its summary, unless it is empty or not stored yet.
+    pub(super) fn stored(&self) -> Option<(ShardRef, &ShardSummary)> {
         let summary = self.summary.as_ref().filter(|it| !it.ranges.is_empty())?;
         let (id, checksum) = (self.id, summary.checksum);
-        Some((ShardRef { id, checksum }, &summary.ranges))
+        Some((ShardRef { id, checksum }, summary))
     }
 }
 
@@ -306,11 +305,19 @@ impl PendingCheckpoint {
         let shards = || self.shards.iter().flatten();
         let summary = shards().next().and_then(|shard| shard.summary.as_ref());
         let copies = shards().map(|shard| shard.stores.len()).min();
-        let stored = shards().filter_map(Shard::stored);
+        let (mut stored, mut zeros) = (Vec::new(), Vec::new());
+        for shard in shards() {
+            if let Some((reference, summary)) = shard.stored() {
+                stored.push((reference, subtract(&summary.ranges, &summary.zeros)));
+                zeros.extend(subtract(&summary.zeros, &zeros));
+                zeros.sort_by_key(|range| range.first);
+            }
+        }
         ManifestUpdate::Commit {
             state: summary.map(|it| it.state.clone()).unwrap_or_default(),
             copies: u8::try_from(copies.unwrap_or(0)).unwrap_or(u8::MAX),
-            shards: stored.map(|(it, ranges)| (it, ranges.to_vec())).collect(),
+            shards: stored,
+            zeros,
         }
     }
 

@@ -38,6 +38,8 @@ pub(super) struct Upload {
     targets: Vec<Target>,
     /// The pages collected so far.
     pages: PageSet,
+    /// Those of `pages` whose latest version has no contents.
+    zeros: PageSet,
     /// Number of pages sent since the last ping.
     unpinged_pages: u64,
     /// Whether any result of `collect` has been consumed, so that the upload cannot start over.
@@ -72,6 +74,7 @@ impl Upload {
             state: Some(state),
             targets: Vec::new(),
             pages: PageSet::default(),
+            zeros: PageSet::default(),
             unpinged_pages: 0,
             is_started: false,
             is_collected: false,
@@ -139,7 +142,7 @@ impl Upload {
         let mut announced = Vec::new();
         let mut digests = Vec::new();
         for pages in batch {
-            self.pages.insert_all(pages.range.pages());
+            self.note_collected(&pages);
             let published = links.settings.published.iter();
             for range in Vec::from_iter(published.filter_map(|it| it.intersection(pages.range))) {
                 links.send_to_leader(TeamCheckpointRequest::Pages(pages.slice(range)));
@@ -179,6 +182,18 @@ impl Upload {
             }
         }
         self.advance(links);
+    }
+
+    /// Adds `pages` to the shard's summary. They replace earlier versions in the same shard.
+    fn note_collected(&mut self, pages: &Pages) {
+        self.pages.insert_all(pages.range.pages());
+        if pages.bytes.is_empty() {
+            self.zeros.insert_all(pages.range.pages());
+        } else if !self.zeros.is_empty() {
+            for page in pages.range.pages() {
+                self.zeros.remove(page);
+            }
+        }
     }
 
     /// Handles a store's `response` to `request`. Returns the reason if the upload has failed.
@@ -239,6 +254,7 @@ impl Upload {
             links.send_to_leader(TeamCheckpointRequest::EndShard(ShardSummary {
                 state,
                 ranges: PageRange::coalesce(self.pages.iter()),
+                zeros: PageRange::coalesce(self.zeros.iter()),
                 checksum: self.targets.iter().find_map(|it| it.checksum).unwrap_or(0),
                 snooped_pages: links.settings.digest.map(|_| self.snooped_pages()),
             }));
