@@ -87,6 +87,7 @@ fn shard_is_reported_once_all_stores_have_it() {
     client.handle_store(LINKS[1], StoreResponse::Stored(CHECKSUM));
     let end = TeamCheckpointRequest::EndShard(ShardSummary {
         ranges: vec![range(0, 2)],
+        zeros: vec![range(0, 2)],
         checksum: CHECKSUM,
         ..ShardSummary::default()
     });
