@@ -61,7 +61,7 @@ impl Summary {
         // Only the job's runs need these fields, so the JSON output omits them.
         record.answers.clear();
         record.execution = None;
-        record.has_succeeded_while_stopping = false;
+        record.delivery = None;
 
         let dir = quote(directory.dir.as_os_str());
         let (cause, remedy) = find_problem(&record, &dir).unzip();

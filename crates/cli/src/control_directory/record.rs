@@ -34,6 +34,17 @@ impl State {
     }
 }
 
+/// Whether the job's result has reached the caller of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Delivery {
+    /// The latest run was stopped. Its caller, such as `timeout` or a scheduler, counts it as
+    /// failed, even if the job has finished meanwhile.
+    Interrupted,
+    /// A run has ended with the result. Later runs do not change this.
+    Delivered,
+}
+
 /// How a job saves its work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -116,10 +127,8 @@ pub(crate) struct Execution {
 pub(crate) struct Record {
     pub(crate) state: State,
     pub(crate) exit_code: Option<i32>,
-    /// Whether the job has succeeded, but its run has also received a stop signal. The sender of
-    /// the signal, such as `timeout` or a scheduler, counts that run as failed.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_succeeded_while_stopping: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) delivery: Option<Delivery>,
     pub(crate) error: Option<String>,
     pub(crate) command: String,
     pub(crate) owner: Owner,
@@ -181,10 +190,22 @@ impl Record {
             recoveries: previous.recoveries,
             repeated_ms: previous.repeated_ms,
             distribution: previous.distribution,
+            delivery: previous.delivery.filter(|it| *it == Delivery::Delivered),
             execution: previous.execution,
             next_sequence: previous.next_sequence,
             ..std::mem::take(self)
         };
+    }
+
+    /// Updates [`delivery`](Self::delivery) for a run that has ended in this record's state.
+    pub(crate) fn note_delivery(&mut self, has_stop_signal: bool) {
+        let by_this_run = match self.state {
+            _ if has_stop_signal => Some(Delivery::Interrupted),
+            State::Stopped => Some(Delivery::Interrupted),
+            State::Finished => Some(Delivery::Delivered),
+            _ => None,
+        };
+        self.delivery = self.delivery.or(by_this_run);
     }
 }
 
@@ -224,4 +245,32 @@ pub(crate) fn describe_transfer(transfer: Transfer) -> String {
     }
     let total = format_bytes(transfer.expected_bytes);
     format!("{action} a checkpoint: {done} of about {total}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interruption_counts_for_one_run_and_only_until_the_result_is_delivered() {
+        use Delivery::{Delivered, Interrupted};
+        let mut previous = Record::default();
+        // Each run of one job: its final state, whether it gets a signal, and the result.
+        for (state, has_stop_signal, expected) in [
+            (State::Stopped, false, Some(Interrupted)),
+            (State::Failed, false, None),
+            (State::Stopped, true, Some(Interrupted)),
+            (State::Finished, true, Some(Interrupted)),
+            (State::Finished, false, Some(Delivered)),
+            (State::Stopped, true, Some(Delivered)),
+            (State::Stopped, true, Some(Delivered)),
+        ] {
+            let mut record = Record::default();
+            record.continue_from(previous);
+            record.state = state;
+            record.note_delivery(has_stop_signal);
+            assert_eq!(record.delivery, expected, "{state:?}, {has_stop_signal}");
+            previous = record;
+        }
+    }
 }

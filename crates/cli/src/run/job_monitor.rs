@@ -17,7 +17,7 @@ use super::process_samples::ProcessSamples;
 use super::progress::ProgressView;
 use super::requeue::Allocation;
 use crate::control_directory::record::{
-    Event, Execution, Method, Record, SpentTime, State, describe_transfer, unix_ms,
+    Delivery, Event, Execution, Method, Record, SpentTime, State, describe_transfer, unix_ms,
 };
 use crate::control_directory::{Invocation, OutputTail, Publisher, stored_record};
 use crate::executable::{self, Intent, StartOptions};
@@ -86,7 +86,8 @@ impl JobMonitor {
         let tail = OutputTail::default();
         program.tail = options.dir.as_ref().map(|_| tail.clone());
         let previous = options.dir.as_deref().map(stored_record);
-        program.accepts_stored_result = previous.is_some_and(|it| it.has_succeeded_while_stopping);
+        program.accepts_stored_result =
+            previous.is_some_and(|it| it.delivery == Some(Delivery::Interrupted));
         let invocation = match program.intent {
             Intent::Run => Some(invocation(program, matches)),
             Intent::Resume => None,
@@ -441,13 +442,12 @@ impl JobMonitor {
             ),
             Ok(Outcome::Finished(report)) => {
                 record.exit_code = report.exit_code;
-                record.has_succeeded_while_stopping =
-                    report.exit_code == Some(0) && IS_STOPPING.load(Ordering::Relaxed);
                 (State::Finished, None)
             }
             Ok(_) => (State::Stopped, None),
             Err(error) => (State::Failed, Some(error.to_string())),
         };
+        record.note_delivery(IS_STOPPING.load(Ordering::Relaxed));
         if record.state == State::Finished || matches!(outcome, Ok(Outcome::Preempted)) {
             record.at_risk_ms = 0;
         }
