@@ -198,9 +198,17 @@ fn a_job_that_finishes_at_its_time_limit_succeeds_in_the_next_run() {
     wait_until("the end of the program", || run.program().is_none());
     run.signal(Signal::TERM);
     run.signal(Signal::CONT);
-    run.finish();
+    let interrupted = run.finish();
 
-    sandbox.run(&command).assert_prints("done\n");
+    let retried = sandbox.run(&command);
+    assert_eq!(retried.code, Some(0), "{}", retried.log);
+    // If the signal has ended the first run after its output, the retry prints only the rest.
+    if retried.text().is_empty() {
+        interrupted.assert_prints("done\n");
+        retried.assert_logs("prints only the rest", true);
+    } else {
+        retried.assert_prints("done\n");
+    }
     sandbox.run(&command).assert_fails(1, "may be out of date");
 }
 
