@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use plurix::Station;
@@ -126,9 +126,14 @@ pub(crate) fn run_node(
     // Wait for the home for as long as it lives. Without an address, `connect` accepts a connection
     // instead of making one.
     let failure_timeout = station.failure_timeout();
-    let mut is_home_alive = move || {
-        let is_alive = station.transaction(|tx| Ok(tx.is_alive(home.incarnation)));
-        is_alive.unwrap_or(false)
+    let station = Arc::new(Mutex::new(Some(station)));
+    let mut is_home_alive = {
+        let station = Arc::clone(&station);
+        move || {
+            let mut station = station.lock().unwrap_or_else(PoisonError::into_inner);
+            let check = |it: &mut Station| it.transaction(|tx| Ok(tx.is_alive(home.incarnation)));
+            matches!(station.as_mut().map(check), Some(Ok(true)))
+        }
     };
     let never = Instant::now() + plurix::net::MAX_TIMEOUT;
     let home_connection = endpoint
@@ -161,7 +166,14 @@ pub(crate) fn run_node(
             .map_err(host_error)?;
         Ok(connection)
     };
-    serve(namespaces, home_connection, &connect_to_node, &uploader)
+    let ended = serve(namespaces, home_connection, &connect_to_node, &uploader);
+
+    // Leave the cluster, or the job would end only after the failure timeout. A check of the home
+    // that is in progress may be waiting for a failed page server, which must not delay the exit.
+    if let Ok(mut station) = station.try_lock() {
+        drop(station.take());
+    }
+    ended
 }
 
 /// Connects the home to the nodes.
