@@ -2,7 +2,7 @@
 
 use std::env::var;
 
-const SOURCE: &str = "src/distributed/preload.c";
+const DIRECTORY: &str = "src/distributed/preload";
 /// The directory of the header with the library's assembly code.
 const ARCH_DIRECTORY: &str = "src/arch/x86_64";
 const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fno-stack-protector -U_FORTIFY_SOURCE -o";
@@ -11,7 +11,7 @@ const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fno-stack-protector -U_FORTIFY_SOURCE
 const LINK_FLAGS: &str = "-s -shared -nostdlib -o";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo::rerun-if-changed={SOURCE}");
+    println!("cargo::rerun-if-changed={DIRECTORY}");
     println!("cargo::rerun-if-changed={ARCH_DIRECTORY}/preload_arch.h");
     if var("CARGO_CFG_TARGET_ARCH")? != "x86_64" || var("CARGO_CFG_TARGET_OS")? != "linux" {
         return Ok(());
@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = var("OUT_DIR")?;
     let [object, library] = ["o", "so"].map(|it| format!("{out}/preload.{it}"));
     for (input, flags, output) in [
-        (SOURCE, COMPILE_FLAGS, &object),
+        (&format!("{DIRECTORY}/main.c"), COMPILE_FLAGS, &object),
         (&object, LINK_FLAGS, &library),
     ] {
         let mut command = compiler.to_command();

@@ -1,5 +1,5 @@
-/* Checks the OpenMP constructs that Plurix implements itself, and the return to libgomp. Prints
- * whether libgomp's barrier has been replaced. */
+/* Checks the OpenMP constructs that Plurix implements itself, and the return to the runtime.
+ * Prints whether the runtime's barrier has been replaced. It can also be built as a library. */
 #include "steps.h"
 #include <dlfcn.h>
 #include <omp.h>
@@ -48,8 +48,15 @@ static void orphaned(int size, size_t count) {
 #pragma omp section
         for (int i = 1; i < COUNT; i += 2) visit(i);
     }
+#pragma omp for schedule(runtime) nowait
+    for (int i = 0; i < COUNT; i++) visit(i);
+#pragma omp for schedule(dynamic, 30) ordered
+    for (int i = 0; i < COUNT; i++) {
+#pragma omp ordered
+        CHECK(sum++ == COUNT * (COUNT - 1L) / 2 + i);
+    }
 #pragma omp single
-    expect_visits(4, 1);
+    expect_visits(5, 1);
 }
 
 static void create_tasks(void) {
@@ -92,7 +99,7 @@ static void regions(int size) {
     }
 }
 
-/* Returns whether Plurix has the threads. See `struct team` in preload.c. */
+/* Returns whether Plurix has the threads. See `struct team` in preload/team.h. */
 static bool has_team(void) {
     long *team = (long *)0x554001000000;
     return msync(team, 1, MS_ASYNC) == 0 && team[4] > 0;
@@ -104,7 +111,36 @@ static void count_thread(void *count) {
 #pragma omp barrier
 }
 
-/* Calls libgomp without an import. */
+/* A changed setting must reach the threads of the next region, and serial code. */
+static void nested(void) {
+    int count = 0;
+    omp_set_max_active_levels(2);
+#pragma omp parallel reduction(+ : count)
+#pragma omp parallel reduction(+ : count)
+    count++;
+    CHECK(count == 2 * 2 && omp_get_max_active_levels() == 2);
+    omp_set_max_active_levels(1);
+}
+
+struct pair {
+    int threads, sum;
+};
+
+static struct pair add(struct pair a, struct pair b) {
+    return (struct pair){a.threads + b.threads, a.sum + b.sum};
+}
+
+/* More shared variables than registers for arguments, and a reduction that needs a lock. */
+static void many_variables(void) {
+    struct pair total = {0};
+    volatile int a = 1, b = 2, c = 3, d = 4, e = 5, f = 6;
+#pragma omp declare reduction(add : struct pair : omp_out = add(omp_out, omp_in))
+#pragma omp parallel reduction(add : total)
+    total = (struct pair){1, a + b + c + d + e + f};
+    CHECK(total.threads == 2 && total.sum == 2 * 21);
+}
+
+/* Calls the runtime without an import. */
 static void unredirected(void) {
     int (*size)(void) = dlsym(RTLD_DEFAULT, "omp_get_num_threads"), count = 0;
     void (*barrier)(void) = dlsym(RTLD_DEFAULT, "GOMP_barrier");
@@ -123,12 +159,14 @@ static void unredirected(void) {
 int main(void) {
     int sizes[] = {4, 1, 3, 2, 2};
     for (int i = 0; i < 5; i++) regions(sizes[i]);
+    nested();
+    many_variables();
     unredirected();
     bool is_replaced = has_team();
     CHECK(dlopen("libm.so.6", RTLD_NOW) && !has_team());
 #pragma omp parallel
     CHECK(marker == omp_get_thread_num() && omp_get_num_threads() == 2);
-    /* Too many changes of the size make libgomp take over. */
+    /* Too many changes of the size make the runtime take over. */
     for (int i = 0; i < 20; i++) {
 #pragma omp parallel num_threads(2 + i % 2)
         CHECK(omp_get_num_threads() == 2 + i % 2);

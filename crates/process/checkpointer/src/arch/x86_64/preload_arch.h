@@ -1,4 +1,4 @@
-/* The assembly code of distributed/preload.c. */
+/* The assembly code of distributed/preload/. */
 
 /* Makes a system call. Unlike the C library's wrapper, this preserves `errno`. */
 static long system_call(long number, volatile void *a, long b, long c, long d) {
@@ -22,3 +22,31 @@ static long system_call(long number, volatile void *a, long b, long c, long d) {
 /* The targets of a hook: a function of another object, or the one that `variable` points to. */
 #define IMPORTED(function) #function "@PLT"
 #define THROUGH_POINTER(variable) "*" #variable "(%rip)"
+
+/* Returns a fast counter that advances a few times per nanosecond. */
+#define cycle_count() __builtin_ia32_rdtsc()
+
+/* The relocations for entries of the global offset table: for the PLT, and for other code. */
+enum { PLT_RELOCATION = R_X86_64_JUMP_SLOT, GOT_RELOCATION = R_X86_64_GLOB_DAT };
+
+/* Number of integer arguments that are passed in registers. */
+enum { REGISTER_ARGUMENTS = 6 };
+
+/* Calls `function` with `count` `arguments`. That array has at least `REGISTER_ARGUMENTS`
+ * elements. An odd number of arguments on the stack is padded, to keep the stack aligned. */
+__attribute__((visibility("hidden"))) void call_with_arguments(void *function, void **arguments,
+                                                               long count);
+__asm__(".pushsection .text\n"
+        "call_with_arguments: .cfi_startproc\n"
+        "    push %rbp; .cfi_def_cfa_offset 16; .cfi_offset %rbp, -16\n"
+        "    mov %rsp, %rbp; .cfi_def_cfa_register %rbp\n"
+        "    mov %rdi, %r11; mov %rsi, %r10\n"
+        "    cmp $6, %rdx; jle 2f\n"
+        "    test $1, %dl; jz 1f; push %rax\n"
+        "1:  dec %rdx; pushq (%r10, %rdx, 8); cmp $6, %rdx; jg 1b\n"
+        "2:  mov (%r10), %rdi; mov 8(%r10), %rsi; mov 16(%r10), %rdx\n"
+        "    mov 24(%r10), %rcx; mov 32(%r10), %r8; mov 40(%r10), %r9\n"
+        "    xor %eax, %eax; call *%r11\n"
+        "    leave; .cfi_def_cfa %rsp, 8\n"
+        "    ret; .cfi_endproc\n"
+        ".popsection");

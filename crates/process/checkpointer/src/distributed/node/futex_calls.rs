@@ -1,7 +1,7 @@
 //! Executes `futex(2)` calls with the wait queues of the nodes.
 //!
 //! The kernel's queues do not span hosts, so the nodes emulate them. The *preloaded library*
-//! (`preload.c`) replaces the program's barriers, and uses special futex calls to talk to its node.
+//! (`preload/`) replaces the program's barriers, and uses special futex calls to talk to its node.
 //! The *shadow process* is the local process in which a node runs the program's threads. The
 //! `cache` decides which of its pages are present. Each futex has a *manager*, the node that queues
 //! its waiters from all nodes. The *team* is the set of the program's OpenMP threads.
@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::sys::Pid;
 
 const SECOND: i128 = 1_000_000_000;
-/// The operation of `preload.c` that waits at a barrier. The kernel rejects it.
+/// The operation of `preload/` that waits at a barrier. The kernel rejects it.
 const FUTEX_BARRIER: i32 = 64;
 
 /// What a system call does on the node.

@@ -1,0 +1,162 @@
+/* Keeps the heap blocks of different threads on different pages.
+ *
+ * glibc gives each thread an arena of its own. But the primary thread often allocates the state of
+ * all workers, and a worker's state can lie beside a block that it shares with the others. Such
+ * blocks come from call sites with a few live blocks per thread, whereas a site that allocates the
+ * program's data has thousands. The first blocks of each site are therefore *isolated*: they get
+ * pages of their own. A site is a return address with a stack depth, which distinguishes the
+ * callers of wrappers such as `operator new` (Barrett and Zorn, "Using lifetime predictors to
+ * improve memory allocation performance", PLDI 1993).
+ *
+ * An isolated block is an ordinary block from `memalign`. Code whose imports have not been
+ * redirected can therefore resize or free it, which only leaves its site with fewer blocks.
+ */
+
+void *__libc_malloc(size_t);
+#pragma weak __libc_malloc
+
+enum {
+    /* Each thread has a table of two to this power sites. That and the limits bound the waste. */
+    SITE_BITS = 11,
+    /* Threads get no table once there are two to this power tables. */
+    TABLE_BITS = 9,
+    /* Maximum number of isolated blocks per site. The primary thread has two more per thread. */
+    SITE_LIMIT = 4,
+    /* An isolated block is slower to allocate, so the limit also applies to the allocations in each
+     * period of two to this power cycles. */
+    PERIOD_BITS = 25,
+    /* Larger blocks share only a small part of their pages, or get a mapping of their own. */
+    ISOLATED_BYTES_MAX = 100 << 10,
+    /* glibc's bytes between two blocks. */
+    HEADER_BYTES = 16,
+};
+
+struct site {
+    /* Number of isolated blocks that have not been freed. */
+    _Atomic uint16_t live;
+    /* Number of blocks that have been isolated in the latest period in which any was. */
+    uint16_t recent, period;
+};
+
+static struct __attribute__((aligned(PAGE_BYTES))) {
+    /* The tables. Each has whole pages. */
+    struct site sites[1 << (TABLE_BITS + SITE_BITS)];
+    /* The address of the thread-local variables of each table's thread. A new thread usually
+     * reuses those of an earlier one, and so continues with its table. */
+    _Atomic uintptr_t owners[1 << TABLE_BITS];
+} tables;
+
+/* The limit for the primary thread. It is zero unless the program uses glibc's allocator. */
+static uint16_t primary_limit;
+
+static __thread __attribute__((tls_model("initial-exec"))) struct {
+    struct site *sites;
+    uint16_t limit;
+} own_table;
+
+static void enable_isolation(void) {
+    if (malloc != __libc_malloc) return;
+    /* Plurix sets this variable to the number of CPUs, unless the user has set it. */
+    const char *text = getenv("OMP_NUM_THREADS");
+    unsigned long threads = text ? strtoul(text, NULL, 10) : 0;
+    primary_limit = SITE_LIMIT + 2 * (threads < THREADS_MAX ? threads : THREADS_MAX);
+}
+
+/* Sets `own_table`. If all tables are taken, its limit remains zero. */
+static __attribute__((noinline)) void claim_table(void) {
+    own_table.sites = tables.sites;
+    for (size_t index = 0; index < 1 << TABLE_BITS; index++) {
+        uintptr_t owner = tables.owners[index], own_id = (uintptr_t)&own_table;
+        if (!owner && atomic_compare_exchange_strong(&tables.owners[index], &owner, own_id))
+            owner = own_id;
+        if (owner != own_id) continue;
+        own_table.sites += index << SITE_BITS;
+        own_table.limit = self.is_primary ? primary_limit : SITE_LIMIT;
+        return;
+    }
+}
+
+/* Returns the site of the call into which this is inlined, if its block is to be isolated. */
+static inline __attribute__((always_inline)) struct site *isolating_site(size_t bytes) {
+    if (bytes > ISOLATED_BYTES_MAX) return NULL;
+    if (!own_table.sites) claim_table();
+    uint64_t caller = (uintptr_t)__builtin_return_address(0);
+    uint64_t key = 31 * caller + (uintptr_t)__builtin_frame_address(0);
+    struct site *site = &own_table.sites[key * 0x9e3779b97f4a7c15 >> (64 - SITE_BITS)];
+    if (site->live >= own_table.limit) return NULL;
+    uint16_t period = cycle_count() >> PERIOD_BITS;
+    if (site->period != period) site->period = period, site->recent = 0;
+    return site->recent < own_table.limit ? site : NULL;
+}
+
+/* The last word of an isolated block is its *tag*: the sum of this value and its site's index. */
+static uint64_t first_tag(const void *block) { return ~(uintptr_t)block << 16; }
+
+static uint64_t *tag_of(void *block) {
+    return (uint64_t *)((char *)block + malloc_usable_size(block)) - 1;
+}
+
+static void *isolate(struct site *site, size_t bytes) {
+    size_t pages = (bytes + sizeof(uint64_t) + HEADER_BYTES + PAGE_BYTES - 1) / PAGE_BYTES;
+    void *block = memalign(PAGE_BYTES, pages * PAGE_BYTES - HEADER_BYTES);
+    if (!block) return NULL;
+    *tag_of(block) = first_tag(block) + (site - tables.sites);
+    site->live++;
+    site->recent++;
+    return block;
+}
+
+/* Returns the site of `block` if that is isolated. */
+static struct site *site_of(void *block) {
+    if (!block || (uintptr_t)block % PAGE_BYTES) return NULL;
+    if (malloc_usable_size(block) > ISOLATED_BYTES_MAX + 2 * PAGE_BYTES) return NULL;
+    uint64_t index = *tag_of(block) - first_tag(block);
+    return index < 1 << (TABLE_BITS + SITE_BITS) ? &tables.sites[index] : NULL;
+}
+
+static void *isolating_malloc(size_t bytes) {
+    struct site *site = isolating_site(bytes);
+    return site ? isolate(site, bytes) : malloc(bytes);
+}
+
+static void *isolating_calloc(size_t count, size_t size) {
+    size_t bytes;
+    struct site *site = __builtin_mul_overflow(count, size, &bytes) ? NULL : isolating_site(bytes);
+    if (!site) return calloc(count, size);
+    void *block = isolate(site, bytes);
+    return block ? memset(block, 0, bytes) : NULL;
+}
+
+static void isolating_free(void *block) {
+    struct site *site = site_of(block);
+    if (site) {
+        /* The store must not be optimized away, because another block may get this address. */
+        *(volatile uint64_t *)tag_of(block) = 0;
+        site->live--;
+    }
+    free(block);
+}
+
+/* glibc would free the unused part of an isolated block, which other blocks would then use. */
+static void *isolating_realloc(void *block, size_t bytes) {
+    if (block && !site_of(block)) return realloc(block, bytes);
+    if (block && bytes == 0) return isolating_free(block), NULL;
+    size_t old_bytes = block ? malloc_usable_size(block) : 0;
+    if (block && bytes <= old_bytes - sizeof(uint64_t)) return block;
+
+    struct site *site = isolating_site(bytes);
+    void *moved = site ? isolate(site, bytes) : malloc(bytes);
+    if (!moved || !block) return moved;
+    memcpy(moved, block, old_bytes < bytes ? old_bytes : bytes);
+    isolating_free(block);
+    return moved;
+}
+
+/* Returns the replacement for a function of the allocator, if it has one. */
+static void *allocator_replacement(const char *name) {
+    if (!primary_limit) return NULL;
+    if (*name == 'm' && strcmp(name, "malloc") == 0) return isolating_malloc;
+    if (*name == 'c' && strcmp(name, "calloc") == 0) return isolating_calloc;
+    if (*name == 'r' && strcmp(name, "realloc") == 0) return isolating_realloc;
+    return *name == 'f' && strcmp(name, "free") == 0 ? isolating_free : NULL;
+}
