@@ -56,4 +56,6 @@ pub use sys::namespaces::{Isolation, Namespaces, enter_namespaces};
 pub use sys::termination_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
 pub use tracer::srun::{SRUN_COMMAND, execute_real_srun};
-pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, Orphans, ProcessTree, Writers};
+pub use tracer::{
+    Allocations, Exit, Host, Launch, Library, Origin, Orphans, ProcessTree, Resources, Writers,
+};

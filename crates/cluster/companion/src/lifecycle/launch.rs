@@ -76,6 +76,8 @@ pub(super) fn prepare(
         orphans: manifest.options.orphans,
         cpu_level: manifest.options.cpu_level,
         is_distributed: home.is_some(),
+        // The other stations have not connected yet.
+        resources: Default::default(),
         // The bytes that a restore may load on this host. Only a distributed program has a limit.
         room: home.map_or(u64::MAX, Home::room),
         is_profiling: home.is_some() && manifest.options.is_profiling,

@@ -213,7 +213,8 @@ fn run_program(
         links = wait_for_nodes()?;
     }
     if is_distributed {
-        configure_openmp(&mut launch.environment, &links)?;
+        launch.resources = Link::resources(&links);
+        configure_openmp(&mut launch.environment, launch.resources.cpus)?;
     }
 
     // Start or restore the processes. A `loader` fetches the pages that a restore has deferred.
@@ -252,18 +253,19 @@ fn attach_nodes(tree: &mut ProcessTree, home: Option<Home>, links: Vec<Link>) {
 }
 
 /// Adapts the program's `environment` to OpenMP threads that run on several stations.
-fn configure_openmp(environment: &mut Vec<OsString>, links: &[Link]) -> Result<()> {
+fn configure_openmp(environment: &mut Vec<OsString>, cpus: usize) -> Result<()> {
     // Plurix's library makes OpenMP threads synchronize by messages instead of through memory.
     preload_library(environment)?;
-    set_default_thread_count(environment, links);
+    set_default_thread_count(environment, cpus);
     Ok(())
 }
 
-/// Makes OpenMP use the CPUs of all stations, unless the user has chosen a number of threads.
-fn set_default_thread_count(environment: &mut Vec<OsString>, links: &[Link]) {
+/// Makes OpenMP use the `cpus` of all stations, unless the user has chosen a number of threads.
+/// That also overrides libraries that count physical cores, or read this host's CPU quota.
+fn set_default_thread_count(environment: &mut Vec<OsString>, cpus: usize) {
     const PREFIX: &str = "OMP_NUM_THREADS=";
     let is_count = |variable: &OsString| variable.as_encoded_bytes().starts_with(PREFIX.as_bytes());
     if !environment.iter().any(is_count) {
-        environment.push(format!("{PREFIX}{}", Link::total_cpus(links)).into());
+        environment.push(format!("{PREFIX}{cpus}").into());
     }
 }

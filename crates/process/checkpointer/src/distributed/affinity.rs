@@ -13,7 +13,7 @@ use crate::sys::Pid;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cpus {
     /// Identifies the running kernel, also across containers.
-    boot_id: String,
+    pub(super) boot_id: String,
     numbers: Vec<usize>,
     /// Number of them that no other node uses.
     pub(super) exclusive: usize,

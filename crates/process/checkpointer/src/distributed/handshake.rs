@@ -7,6 +7,7 @@
 //!        ◄─ Ready ──            and creates its shadow process
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use plurix_coherence::NodeId;
@@ -16,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Invalidation;
 use super::affinity::Cpus;
-use crate::CpuFeatures;
 use crate::error::{Error, Result};
 use crate::image::monotonic_clocks;
+use crate::{CpuFeatures, Resources};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of round trips of which the fastest synchronizes the clocks (Cristian, "Probabilistic
@@ -49,7 +50,8 @@ pub(super) enum Handshake {
     Offer(Offer),
     GetClocks,
     Clocks([i64; 2]),
-    Ready(Cpus),
+    /// Has the node's CPUs, and the number of bytes of memory that are available to it.
+    Ready(Cpus, u64),
     /// Identifies a node that has connected to another one.
     Hello(NodeId),
 }
@@ -65,6 +67,8 @@ pub struct Link {
     /// Where other nodes can connect to the node.
     pub(super) address: String,
     pub(super) cpus: Cpus,
+    /// In bytes, at the time of the handshake.
+    available_memory: u64,
 }
 
 impl Link {
@@ -84,12 +88,13 @@ impl Link {
     ) -> Result<Self> {
         let mut reply = exchange(&mut connection, &Handshake::Offer(offer.clone()))?;
         loop {
-            if let Handshake::Ready(cpus) = reply {
+            if let Handshake::Ready(cpus, available_memory) = reply {
                 return Ok(Self {
                     connection,
                     name,
                     address,
                     cpus,
+                    available_memory,
                 });
             }
 
@@ -98,10 +103,20 @@ impl Link {
         }
     }
 
-    /// Returns the number of CPUs that this host and the nodes of `links` have together.
+    /// Returns what this host and the nodes of `links` have together.
     #[must_use]
-    pub fn total_cpus(links: &[Self]) -> usize {
-        Cpus::total(links.iter().map(|it| &it.cpus).chain([&Cpus::current()]))
+    pub fn resources(links: &[Self]) -> Resources {
+        let home = Cpus::current();
+        // The nodes on one machine share its memory.
+        let machines = links
+            .iter()
+            .map(|it| (&it.cpus.boot_id, it.available_memory));
+        let mut memory_by_machine = BTreeMap::from_iter(machines);
+        memory_by_machine.remove(&home.boot_id);
+        Resources {
+            cpus: Cpus::total(links.iter().map(|it| &it.cpus).chain([&home])),
+            remote_memory: memory_by_machine.values().sum(),
+        }
     }
 }
 

@@ -103,7 +103,8 @@ pub fn serve(
     let offer = accept_offer(&mut home)?;
     let events = &mut Events::default();
     let node = &mut Node::new(events, &offer)?;
-    home.queue(&Handshake::Ready(Cpus::current()))
+    let memory = plurix_sys::cgroup::available_memory();
+    home.queue(&Handshake::Ready(Cpus::current(), memory))
         .map_err(lost)?;
 
     let mut remote = Remote {

@@ -187,8 +187,8 @@ impl ProcessTree {
         let process = self.processes.get(tracee.pid);
         process.observed.note_map_flags(&call);
         let caller = Caller::of(&call, process);
-        // A job that has moved to another host still reads its former host name from files such as
-        // `/etc/hostname`. Redirecting the call needs the scratch memory of the injected code.
+        // Files such as `/etc/hostname` and `/proc/cpuinfo` describe what the job is meant to see.
+        // Redirecting the call needs the scratch memory of the injected code.
         if caller != Caller::Unprepared
             && let Some(file) = self.identity.substitute_file(tracee, &call)
         {
@@ -324,8 +324,12 @@ impl ProcessTree {
             // `numbers` has the former inode numbers of the files that a restore has re-created.
             // Without any, the kernel's result is correct.
             Translated::InodeNumber if self.files.numbers.is_empty() => {}
-            Translated::InodeNumber | Translated::CpuTime | Translated::HostName => {
-                self.tasks.get(tracee.tid).await_result(call);
+            Translated::InodeNumber
+            | Translated::CpuTime
+            | Translated::HostName
+            | Translated::MemorySize => self.tasks.get(tracee.tid).await_result(call),
+            Translated::Affinity => {
+                return Ok(self.identity.resources.emulate_affinity(tracee, &call));
             }
             Translated::ParentId => {
                 if let Some(parent) = self.identity.parent_of(tracee.pid, self.first_pid) {
@@ -408,6 +412,10 @@ impl ProcessTree {
             }
             Treatment::Translated(Translated::HostName) => {
                 self.identity.correct_uname(tracee, &call).context(ACTION)?;
+            }
+            Treatment::Translated(Translated::MemorySize) => {
+                let resources = self.identity.resources;
+                resources.correct_sysinfo(tracee, &call).context(ACTION)?;
             }
             treatment => unreachable!("{treatment:?} does not await a result"),
         }

@@ -1,4 +1,5 @@
-//! The host name and the parent process that a job sees. Neither changes when it is restored.
+//! The host name, the parent process and the [resources](super::resources) that a job sees. None
+//! of them changes when it is restored.
 //!
 //! Scripts put the host name into the names of their files. Servers resolve it to find an address
 //! to listen on, so a job that has moved reads an `/etc/hosts` in which its name leads to the new
@@ -16,7 +17,7 @@ use libc::{O_ACCMODE, O_RDONLY, SYS_openat, utsname};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use super::{Tracee, translation};
+use super::{Resources, Tracee, translation};
 use crate::container::is_contained;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, namespaces};
@@ -37,14 +38,16 @@ pub(crate) struct Identity {
     host_name: String,
     /// The id of the companion that has started the job's first process.
     parent: Pid,
+    pub(super) resources: Resources,
 }
 
 impl Identity {
     /// Returns the identity of a job that this process starts.
-    pub(super) fn of_new_job() -> Self {
+    pub(super) fn of_new_job(resources: Resources) -> Self {
         Self {
             host_name: HOST_NAME.clone(),
             parent: std::process::id() as Pid,
+            resources,
         }
     }
 
@@ -98,26 +101,33 @@ impl Identity {
         Ok(())
     }
 
-    /// If the job has moved, and `call` opens a file that contains the host name, such as
-    /// `/etc/hosts`, for reading, returns the file to open instead.
+    /// If `call` opens a file for reading whose text must differ for the job, such as `/etc/hosts`
+    /// after a move, returns the file to open instead.
     pub(super) fn substitute_file(&self, tracee: Tracee, call: &Syscall) -> Option<File> {
         let call = arch::to_portable(call);
         let [_, path, flags, ..] = call.arguments;
         let is_read = call.number == SYS_openat && flags as i32 & O_ACCMODE == O_RDONLY;
-        if !is_read || !self.has_moved() {
+        if !is_read || !(self.has_moved() || self.resources.exceed_host()) {
             return None;
         }
-        let contents = self.substitute_contents(&tracee.read_path(path).ok()?)?;
+        let path = tracee.read_path(path).ok()?;
+        let contents = match self.resources.substitute_text(&path) {
+            Some(text) => text.into(),
+            None => self.substitute_host_name(&path)?,
+        };
         // A container has its own versions of these files, and cannot open the tracer's.
         if is_contained(tracee.tid) {
             return None;
         }
-        let mut file = File::from(memfd_create("host-name", MemfdFlags::CLOEXEC).ok()?);
+        let mut file = File::from(memfd_create("system-file", MemfdFlags::CLOEXEC).ok()?);
         file.write_all(&contents).ok()?;
         Some(file)
     }
 
-    fn substitute_contents(&self, path: &Path) -> Option<Vec<u8>> {
+    fn substitute_host_name(&self, path: &Path) -> Option<Vec<u8>> {
+        if !self.has_moved() {
+            return None;
+        }
         let name = &self.host_name;
         match path.to_str()? {
             "/etc/hostname" | "/proc/sys/kernel/hostname" => Some(format!("{name}\n").into()),

@@ -67,6 +67,8 @@ pub struct Launch {
     pub cpu_level: Option<CpuLevel>,
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,
+    /// The CPUs and memory that a program sees if it starts from its beginning.
+    pub resources: super::Resources,
     /// Maximum number of bytes that a restore [loads on this host](crate::distributed::Home::room).
     pub room: u64,
     /// Whether to record the program's [allocations](super::Allocations).
@@ -249,7 +251,7 @@ impl ProcessTree {
             unloaded: None,
             stop_signals: StopSignals::new(pid),
             ending: Ending::new(launch.orphans),
-            identity: Identity::of_new_job(),
+            identity: Identity::of_new_job(launch.resources),
             containers: Default::default(),
             cpu_mask: launch.cpu_level.map(CpuMask::new),
         })

@@ -64,6 +64,7 @@ impl Filter {
             (Mode::Always, true),
             (Mode::Restored, start == Start::Restored),
             (Mode::Distributed, launch.is_distributed),
+            (Mode::SharedResources, identity.resources.exceed_host()),
             (Mode::Profiled, launch.is_profiling),
             (Mode::MaskedCpu, launch.cpu_level.is_some()),
             (Mode::WithoutNamespaces, !namespaces::are_permitted()),

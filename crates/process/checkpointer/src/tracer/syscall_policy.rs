@@ -94,6 +94,10 @@ pub(crate) enum Translated {
     CpuTime,
     /// The name of the host on which the job has started.
     HostName,
+    /// The CPUs of a thread, which include those of the job's other hosts.
+    Affinity,
+    /// The size of the memory, which includes that of the job's other hosts.
+    MemorySize,
     /// The id of the parent process, if that is the companion.
     ParentId,
     /// A signal frame that another CPU model has written.
@@ -118,6 +122,8 @@ pub(crate) enum Mode {
     Restored,
     /// The threads may run on other hosts.
     Distributed,
+    /// The job sees the CPUs or the memory of other hosts too.
+    SharedResources,
     /// The program's allocations are recorded.
     Profiled,
     /// The job has a CPU level.

@@ -130,6 +130,7 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
         orphans: Orphans::Await,
         cpu_level: None,
         is_distributed: false,
+        resources: Default::default(),
         room: u64::MAX,
         is_profiling: false,
     })

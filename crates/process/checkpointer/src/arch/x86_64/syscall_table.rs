@@ -73,12 +73,14 @@ static TABLE: &[(&[c_long], Policy)] = &[
         FROM_LOADER,
         stop_if(&[HasAnyBit(1, O_CREAT | O_TRUNC)]),
         stop_in(Restored, &[HasNoBit(1, O_ACCMODE | O_DIRECTORY)]),
+        stop_in(SharedResources, &[HasNoBit(1, O_ACCMODE | O_DIRECTORY)]),
         stop_in(CheckedReads, &[HasNoBit(1, O_WRONLY | O_DIRECTORY)]),
     ])),
     (&[SYS_openat], logged(Change).paths(PATH_AT).ids(&[Id::InPath]).fast_path().when(&[
         FROM_LOADER,
         stop_if(&[HasAnyBit(2, O_CREAT | O_TRUNC)]),
         stop_in(Restored, &[HasNoBit(2, O_ACCMODE | O_DIRECTORY)]),
+        stop_in(SharedResources, &[HasNoBit(2, O_ACCMODE | O_DIRECTORY)]),
         stop_in(CheckedReads, &[HasNoBit(2, O_WRONLY | O_DIRECTORY)]),
     ])),
     (&[SYS_openat2], logged(Change).paths(PATH_AT).ids(&[Id::InPath])),
@@ -226,10 +228,11 @@ static TABLE: &[(&[c_long], Policy)] = &[
     // Scheduling, limits and other settings.
     (&[SYS_sched_setattr, SYS_sched_setscheduler, SYS_sched_setparam],
         observed(KernelState).ids(FIRST_IS_ID)),
-    (&[
-        SYS_sched_getaffinity, SYS_sched_setaffinity, SYS_sched_getparam, SYS_sched_getscheduler,
-        SYS_sched_getattr, SYS_sched_rr_get_interval,
-    ], Policy::IDENTITY.ids(FIRST_IS_ID)),
+    (&[SYS_sched_getaffinity, SYS_sched_setaffinity],
+        translated(Affinity).ids(FIRST_IS_ID).when(&[stop_in(SharedResources, &[])])),
+    (&[SYS_sched_getparam, SYS_sched_getscheduler, SYS_sched_getattr, SYS_sched_rr_get_interval],
+        Policy::IDENTITY.ids(FIRST_IS_ID)),
+    (&[SYS_sysinfo], translated(MemorySize).when(&[stop_in(SharedResources, &[])])),
     (&[SYS_getpriority, SYS_setpriority, SYS_ioprio_get], Policy::IDENTITY.ids(&[Id::Varies])),
     (&[SYS_ioprio_set], observed(KernelState).ids(&[Id::Varies])),
     (&[SYS_uname], translated(HostName).when(&[stop_in(Moved, &[])])),
@@ -249,7 +252,7 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ], observed(KernelState)),
     (&[
         SYS_sched_yield, SYS_sched_get_priority_max, SYS_sched_get_priority_min, SYS_getcpu,
-        SYS_getrlimit, SYS_sysinfo, SYS_getrandom,
+        SYS_getrlimit, SYS_getrandom,
     ], Policy::PASSES),
 
     // Credentials and containers. `posix_spawn` resets the effective ids of each child.
