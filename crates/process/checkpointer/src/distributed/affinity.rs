@@ -64,9 +64,9 @@ impl Cpus {
         }
     }
 
-    /// Returns the number of CPUs of `nodes[0]`, divided among the nodes that may use them.
-    pub(super) fn capacity(nodes: &[&Self]) -> f64 {
-        nodes[0].numbers.len() as f64 / nodes.iter().filter(|it| **it == nodes[0]).count() as f64
+    /// Returns the number of CPUs, divided among those `nodes` that may use them.
+    pub(super) fn capacity(&self, nodes: &[&Self]) -> f64 {
+        self.count() as f64 / nodes.iter().filter(|it| **it == self).count() as f64
     }
 
     /// Returns the number of distinct CPUs of `nodes`.

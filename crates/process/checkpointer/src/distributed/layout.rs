@@ -12,7 +12,7 @@ use crate::image::STACK_GAP;
 use crate::procfs::Vma;
 use crate::sys::{self, Pid};
 use crate::tracer::RESERVED;
-use crate::{PAGE_BYTES, RangeSet, procfs};
+use crate::{PAGE_BYTES, RangeSet};
 
 /// The size of a stack without a limit. The rest of the gap below it is left to the heap.
 const STACK_BYTES_MAX: u64 = 1 << 40;
@@ -30,20 +30,20 @@ pub(super) struct Region {
 pub(super) struct Layout {
     regions: Vec<Region>,
     /// The addresses that belong to no file, and the main thread's stack among them. Only
-    /// [`read`](Self::read) sets these.
+    /// [`new`](Self::new) sets these.
     pub(super) anonymous: RangeSet,
     pub(super) stack: Range<u64>,
 }
 
 impl Layout {
-    /// Reads the mappings of process `pid` that the nodes must mirror to run its threads. That
+    /// Selects the `maps` of process `pid` that the nodes must mirror to run its threads. That
     /// excludes the kernel's mappings, the range of the injected stub, and the `excluded`
     /// addresses. The main stack counts as fully grown, because it cannot grow on demand on a node.
     /// Also records the ranges of that `stack` and of the `anonymous` memory.
-    pub(super) fn read(pid: Pid, excluded: &RangeSet) -> Result<Self> {
+    pub(super) fn new(pid: Pid, maps: Vec<Vma>, excluded: &RangeSet) -> Result<Self> {
         let mut layout = Self::default();
         let mut previous_end = 0;
-        for mut vma in procfs::maps(pid)? {
+        for mut vma in maps {
             if vma.is_named("[stack]") {
                 vma.range = grown_stack(pid, &vma.range, previous_end)?;
                 layout.stack = vma.range.clone();

@@ -151,6 +151,8 @@ pub(super) struct Report {
     pub(super) usage: Usage,
     /// The CPU time of threads since the last report, in nanoseconds.
     pub(super) times: Vec<(Pid, u64)>,
+    /// For how long threads have wanted to run since the last report.
+    pub(super) active_times: Vec<(Pid, Micros)>,
     /// The available memory of the node's host, and the size of its valid pages, in bytes.
     pub(super) available: u64,
     pub(super) resident: u64,

@@ -1,5 +1,5 @@
 //! The memory through which the threads of an OpenMP team synchronize (`struct team` in
-//! `preload.c`).
+//! `preload/`).
 //!
 //! It is not kept coherent. Each node has its own copy, in which its threads store the phase that
 //! they have arrived at. Once all of them have, the node takes part in a
@@ -49,6 +49,8 @@ pub(super) const SIZE: usize = 4;
 pub(super) const SERIAL: usize = 5;
 const AT_HOME: u64 = 1;
 const ELSEWHERE: u64 = 2;
+/// Number of CPUs of the home, once the threads have returned there.
+const HOME_CPUS: usize = 6;
 /// The description of the current region, which the primary thread writes before a fork.
 pub(super) const REGION: Range<usize> = 8..24;
 
@@ -81,7 +83,7 @@ pub(super) fn slot(id: usize, field: usize) -> usize {
     REGION.end + id * SLOT_WORDS + field
 }
 
-/// A copy of the structure. It has no threads unless the program uses `preload.c`.
+/// A copy of the structure. It has no threads unless the program uses `preload/`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Team(Vec<u64>);
 
@@ -99,9 +101,10 @@ impl Team {
         read.map_or_else(|_| Self::default(), |()| Self::new(words))
     }
 
-    /// Returns whether process `pid` uses libgomp, and has loaded the library.
-    pub(super) fn is_openmp_program(pid: Pid) -> bool {
-        Tracee::main(pid).read::<u64>(RANGE.start).is_ok()
+    /// Returns whether the library has started a team in process `pid`.
+    pub(super) fn exists(pid: Pid) -> bool {
+        let size = Tracee::main(pid).read::<u64>(address_of(SIZE));
+        size.is_ok_and(|size| size > 0)
     }
 
     /// Iterates over all words.
@@ -178,16 +181,16 @@ impl Team {
         let lowest_phase = (0..base.size()).map(|id| words[slot(id, PHASE)]).min();
         words[RELEASED] = lowest_phase.unwrap_or(base.released());
 
-        let has_core_per_thread = base.size() <= cpus;
-        configure_for_one_host(&mut words, has_core_per_thread);
+        configure_for_one_host(&mut words, cpus as u64);
 
         let written = Tracee::main(pid).write(RANGE.start, &words[..]);
         written.context("write the state of the OpenMP team")
     }
 }
 
-/// Sets the team's `words` so that its threads release each other, without a node.
-fn configure_for_one_host(words: &mut [u64], has_core_per_thread: bool) {
+/// Sets the team's `words` so that its threads release each other, without a node, on a host with
+/// `cpus` cores.
+fn configure_for_one_host(words: &mut [u64], cpus: u64) {
     // Threads may be in futex waits, so the next release must wake them.
     words[HAS_SLEEPERS] = 1;
 
@@ -196,10 +199,11 @@ fn configure_for_one_host(words: &mut [u64], has_core_per_thread: bool) {
     words[REPORTED] = u64::MAX;
 
     // A thread may spin at a barrier only if that takes no core from another thread.
-    words[MAY_SPIN] = has_core_per_thread.into();
+    words[MAY_SPIN] = (words[SIZE] <= cpus).into();
+    words[HOME_CPUS] = cpus;
 }
 
-/// Adds the embedded library `preload.c` to `LD_PRELOAD` in `environment`. It replaces OpenMP's
+/// Adds the embedded library `preload/` to `LD_PRELOAD` in `environment`. It replaces OpenMP's
 /// barriers with ones that work across hosts, by messages instead of shared pages.
 ///
 /// The library is an in-memory file of this process, which programs load through `/proc`. Call this

@@ -9,6 +9,8 @@ use crate::sys::ptrace::Syscall;
 pub(crate) const OPEN_CALLS: [c_long; 1] = [SYS_open];
 /// The calls besides `clone` and `clone3` that start a process.
 pub(crate) const FORK_CALLS: [c_long; 2] = [SYS_fork, SYS_vfork];
+/// The one of them whose child uses its parent's memory.
+pub(crate) const VFORK_CALLS: [c_long; 1] = [SYS_vfork];
 
 /// Converts a legacy x86-64 system call to the equivalent that all architectures have, such as
 /// `open` to `openat`, so that callers need to handle only one form. Returns any other call as is.

@@ -9,6 +9,7 @@ pub(crate) mod cpu_level;
 mod cpuid;
 #[allow(unsafe_code)]
 pub(crate) mod handler;
+pub(crate) mod instruction;
 pub(crate) mod kernel_interfaces;
 pub(crate) mod legacy_syscalls;
 pub(crate) mod optional_registers;

@@ -2,6 +2,7 @@
 
 use std::mem::offset_of;
 
+use iced_x86::Register;
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -160,6 +161,35 @@ impl Registers {
     /// Abandons the current system call, and executes its instruction again for call `number`.
     pub(crate) fn repeat_syscall(&mut self, number: i64) {
         self.jump_to_syscall(self.rip - SYSCALL_BYTES, number);
+    }
+
+    /// Returns what `register` contributes to an address: the value of a general-purpose register,
+    /// or the base of a segment. Returns `None` for a vector register.
+    pub(super) fn value_in_address(&self, register: Register) -> Option<u64> {
+        let [gs_base, ..] = self.segments;
+        let value = match register.full_register() {
+            Register::RAX => self.rax as u64,
+            Register::RBX => self.rbx,
+            Register::RCX => self.rcx,
+            Register::RDX => self.rdx,
+            Register::RSI => self.rsi,
+            Register::RDI => self.rdi,
+            Register::RBP => self.rbp,
+            Register::RSP => self.rsp,
+            Register::R8 => self.r8,
+            Register::R9 => self.r9,
+            Register::R10 => self.r10,
+            Register::R11 => self.r11,
+            Register::R12 => self.r12,
+            Register::R13 => self.r13,
+            Register::R14 => self.r14,
+            Register::R15 => self.r15,
+            Register::FS => return Some(self.fs_base),
+            Register::GS => return Some(gs_base),
+            Register::CS | Register::DS | Register::ES | Register::SS => return Some(0),
+            _ => return None,
+        };
+        Some(value & (u64::MAX >> (u64::BITS as usize - 8 * register.size())))
     }
 
     /// Returns the call that the thread makes if its next instruction is `syscall`.

@@ -76,7 +76,7 @@ impl Home {
     /// Returns the pages of process `pid` that the nodes own, if its threads are paused there.
     pub(crate) fn remote_pages(&self, pid: Pid) -> RemotePages {
         if self.phase == Phase::Paused && self.memory.pid == pid {
-            self.snapshot.remote_pages()
+            self.snapshot.remote_pages(&self.memory.shared.uncached)
         } else {
             RemotePages::default()
         }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use plurix_coherence::{Cache, Micros, Pages, PinId};
+use plurix_coherence::{Cache, Claim, Micros, Pages, PinId};
 
 use super::syscall_delegation::ACTION;
 use super::syscall_plan::Plan;
@@ -16,6 +16,7 @@ use crate::arch::{Context, legacy_syscalls};
 use crate::distributed::IMMEDIATELY;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::Call;
+use crate::distributed::syscall_buffers::Buffer;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::{Pid, ptrace};
 
@@ -89,13 +90,7 @@ impl Delegation {
     /// Enters `Pinning`: asks `cache` to fetch and retain the pages of the call's buffers, each for
     /// reading or writing (its `claim`). Parts that `layout` does not map are skipped.
     pub(super) fn pin_buffers(&mut self, cache: &mut Cache, layout: &Layout) {
-        let claims = self.plan.buffers.iter().flat_map(|buffer| {
-            layout
-                .within(buffer.range.clone())
-                .flat_map(Pages::covering)
-                .map(|pages| (pages, buffer.claim))
-        });
-        let pin = cache.pin(claims);
+        let pin = cache.pin(claims(&self.plan.buffers, layout));
         self.replace_pin(cache, Some(pin));
         self.stage = Stage::Pinning;
     }
@@ -150,6 +145,16 @@ impl Delegation {
         let is_partial = self.number() == libc::SYS_madvise && result == -i64::from(libc::ENOMEM);
         (result >= 0 || is_partial).then(|| self.plan.replaced.clone())
     }
+}
+
+/// Returns the pages of `buffers` that `layout` maps, each with the access that it needs.
+pub(super) fn claims(buffers: &[Buffer], layout: &Layout) -> impl Iterator<Item = (Pages, Claim)> {
+    buffers.iter().flat_map(|buffer| {
+        layout
+            .within(buffer.range.clone())
+            .flat_map(Pages::covering)
+            .map(|pages| (pages, buffer.claim))
+    })
 }
 
 /// The system calls in progress.

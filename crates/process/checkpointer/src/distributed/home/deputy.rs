@@ -22,6 +22,7 @@ use std::num::NonZero;
 
 use plurix_coherence::{Futexes, NodeId, Outcome, Waiter};
 
+use super::load_balancer::Placed;
 use super::peers::Peers;
 use super::placement::Placement;
 use super::signals::{self, Disposition, STOP_SIGNALS};
@@ -49,6 +50,8 @@ pub(super) struct Deputies {
     ended_waits: Vec<(Waiter, Outcome)>,
     /// The default node of each thread. It outlives a distribution.
     placement: Placement,
+    /// The threads of the OpenMP team in the current round.
+    pub(super) team_members: Vec<Pid>,
 }
 
 impl Deputies {
@@ -60,15 +63,17 @@ impl Deputies {
             newborn: BTreeSet::new(),
             ended_waits: Vec::new(),
             placement: Placement::new(team_size),
+            team_members: Vec::new(),
         }
     }
 
-    /// Forgets everything about the current distribution, except for the threads' default nodes.
+    /// Forgets everything about the current distribution, except for the threads' ranks.
     pub(super) fn clear(&mut self) {
         self.threads.clear();
         self.interrupted.clear();
         self.newborn.clear();
         self.ended_waits.clear();
+        self.placement.forget_moves();
     }
 
     pub(super) fn count(&self) -> usize {
@@ -93,13 +98,33 @@ impl Deputies {
         self.placement.place(tid, node_count)
     }
 
+    /// Makes `node` the default node of thread `tid`, until the threads are gathered.
+    pub(super) fn set_default_node(&mut self, tid: Pid, node: NodeId) {
+        self.placement.set_moved(tid, node);
+    }
+
+    /// Returns the threads with their current nodes.
+    pub(super) fn placed(&self) -> Vec<Placed> {
+        let placed = self.threads.iter().map(|(&tid, thread)| Placed {
+            tid,
+            node: thread.node,
+            may_move: !self.team_members.contains(&tid),
+        });
+        placed.collect()
+    }
+
+    /// Leaves thread `tid` to the ordinary tracer. All pages must be at home.
+    pub(super) fn forget(&mut self, tid: Pid) {
+        self.threads.remove(&tid);
+    }
+
     /// Forgets the default nodes of the threads that have exited while they ran at home.
     pub(super) fn forget_exited_threads(&mut self, tree: &ProcessTree) {
         self.placement
             .retain(|tid| tree.tasks.by_id.contains_key(&tid));
     }
 
-    /// Notes that deputy `tid` is about to stop by itself, so that it is not interrupted.
+    /// Notes that deputy `tid` is about to stop by itself, so that it needs no interrupt.
     pub(super) fn expect_stop(&mut self, tid: Pid) {
         self.interrupted.insert(tid);
     }
@@ -198,7 +223,7 @@ impl Deputies {
         // The node executes futex calls itself. `Signaled` makes it hold the thread at the end of
         // such a call, so that the program does not continue before the handler has run.
         peers.send(node, ToNode::Signaled(tid))?;
-        stops.add(StopReason::Signal);
+        stops.add(StopReason::Pause);
         Ok(())
     }
 
@@ -249,6 +274,8 @@ impl Deputies {
         // A thread that has run on a node before keeps its state, but may change its node.
         let thread = self.threads.entry(tid).or_insert(Thread::new(node));
         thread.node = node;
+        // A thread that still needs its action asks for it again.
+        thread.home_action = None;
 
         // The rest of the timeout, if the thread was stopped in a timed futex wait.
         let timeout = thread.deadline.map(|it| it.saturating_sub(now()));

@@ -14,6 +14,7 @@ use plurix_coherence::{Cache, MEMORY, Micros, NodeId, Pages};
 use super::large_restore::{DelegatingSource, LoadPlan, Unloaded};
 use super::memory::{self, Memory};
 use super::placement::place_team;
+use super::schedule::Capacity;
 use super::speedup::Bottleneck;
 use super::{Home, Phase};
 use crate::RangeSet;
@@ -73,12 +74,16 @@ impl Home {
             return Ok(());
         };
 
+        let capacity = Capacity {
+            home: self.peers.home_capacity(),
+            total: self.peers.total_cpus() as f64,
+        };
         let is_delayed = self
             .schedule
-            .extend_stay_if_too_short(tree, pid, &self.options);
+            .extend_stay_if_too_short(tree, pid, capacity, &self.options);
         if is_delayed {
             self.speedup
-                .set_bottleneck(now(), Some(Bottleneck::InitialDelay));
+                .set_bottleneck(now(), Some(Bottleneck::FewBusyThreads));
         }
         if now() < self.schedule.stay_until {
             // The threads share this host's cores for now, so patch their spin loops to yield.
@@ -170,6 +175,7 @@ impl Home {
         self.cache = Cache::new(MEMORY, self.options.invalidation);
         self.enter(Phase::Paused);
         self.schedule.on_distributed();
+        self.load_balancer.start_window(now());
 
         // Set up the nodes. They report their measurements at the highest rate at first, so that a
         // slowdown is noticed early.
@@ -289,6 +295,7 @@ impl Home {
 
         self.peers.announce_round(&team, &team_nodes)?;
         self.monitor.start_measuring_round(&self.peers, &members);
+        self.deputies.team_members.clone_from(&members);
 
         for (tid, mut context) in contexts {
             // Every thread gets a default node, which applies while it is not in the team.

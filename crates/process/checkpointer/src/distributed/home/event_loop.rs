@@ -17,6 +17,7 @@ use rustix::event::{PollFd, PollFlags};
 use super::delegated_call::Delegation;
 use super::monitor::add_cpu_times;
 use super::syscall_delegation::ACTION;
+use super::thread::HomeAction;
 use super::{Home, Phase, StopReason};
 use crate::arch::stub;
 use crate::distributed::message::{Body, Envelope, SerialCost, ToHome, ToNode};
@@ -134,6 +135,7 @@ impl Home {
     ) -> Result<()> {
         loop {
             self.gather_if_slower(host)?;
+            self.balance_load();
 
             // Do all work that needs no waiting, so that `is_done` sees its effects.
             let deadline = self.do_pending_work(tree, host)?;
@@ -473,6 +475,8 @@ impl Home {
             }
             ToHome::Report(mut report) => {
                 add_cpu_times(tree, self.memory.pid, std::mem::take(&mut report.times));
+                self.load_balancer
+                    .add(std::mem::take(&mut report.active_times));
                 peer.report = *report;
                 self.monitor.share_reports(&mut self.peers, &self.options)?;
                 // A thread may poll a mapped file without any system call.
@@ -532,20 +536,18 @@ impl Home {
                 .shared
                 .overlaps(address..address.saturating_add(1))
         };
-        // In the first two cases, all threads move home (a gather), where this one repeats its
-        // instruction, so no signal needs to be saved.
-        let (fault, stop_reason) = if info.signal == libc::SIGTRAP {
-            // The node has moved the thread back to the breakpoint.
-            (None, StopReason::Gather)
-        } else if info.signal == libc::SIGSEGV && is_shared(info.fault_address()) {
-            let action = "accesses memory that is mapped with MAP_SHARED".to_owned();
-            (None, StopReason::GatherForAction(action))
-        } else {
-            (Some(info), StopReason::Signal)
+        let Some(thread) = self.deputies.thread(tid) else {
+            return;
         };
-        if let Some(thread) = self.deputies.thread(tid) {
-            thread.fault_signal = fault;
+        if info.signal == libc::SIGTRAP {
+            // The node has moved the thread back to the breakpoint, which it repeats at home.
+            return self.stops.request_gather();
         }
-        self.stops.add(stop_reason);
+        if info.signal == libc::SIGSEGV && is_shared(info.fault_address()) {
+            thread.home_action = Some(HomeAction::SharedAccess);
+        } else {
+            thread.fault_signal = Some(info);
+        }
+        self.stops.add(StopReason::Pause);
     }
 }

@@ -12,19 +12,22 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use plurix_coherence::{Cache, Claim, Micros, Pages};
+use plurix_coherence::{Cache, Claim, Micros, PinId};
 
+use super::delegated_call::claims;
 use super::distribution_payoff::Verdict;
 use super::monitor::would_spin_at_home;
 use super::primary_thread::Primary;
 use super::signals::{Conditions, Delivery, Handling, Need};
 use super::speedup::Bottleneck;
 use super::spin_yield::SpinSearch;
+use super::thread::HomeAction;
 use super::{ALL_SIGNALS, Home, NO_SIGNAL, Phase, StopReason, signals};
 use crate::arch::stub;
 use crate::distributed::message::ToNode;
 use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::openmp::Team;
+use crate::distributed::syscall_buffers::{Buffer, writes};
 use crate::distributed::{Record, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
@@ -44,6 +47,8 @@ enum GatherCause {
     /// The program has done something that works only on one host. The text is phrased to follow
     /// "the program".
     Action(String),
+    /// The program has a [`HomeAction`] with this description too often, or in an unusual form.
+    Frequent(&'static str),
 }
 
 impl GatherCause {
@@ -51,20 +56,10 @@ impl GatherCause {
     fn action(&self) -> Option<&str> {
         match self {
             Self::Action(action) => Some(action),
+            Self::Frequent(action) => Some(action),
             Self::Signal => Some("handles a signal"),
             Self::Request => None,
         }
-    }
-
-    /// Returns the error for a gather whose pages do not fit on this host.
-    fn does_not_fit(&self) -> Error {
-        let action = self
-            .action()
-            .unwrap_or("does something that distributed threads cannot do");
-        Error::Incompatible(format!(
-            "the program {action}, which requires all of its memory on one host; resume the job on \
-             a larger host"
-        ))
     }
 }
 
@@ -74,6 +69,18 @@ impl Home {
         let report = &self.peers.home().report;
         let needed = self.cache.absent_bytes().saturating_sub(report.resident);
         needed < RESERVE_BYTES / 2 || needed + RESERVE_BYTES <= report.available
+    }
+
+    /// Fails unless this host has room for all pages, which the program needs for its `action`.
+    pub(super) fn check_fit(&self, action: Option<&str>) -> Result<()> {
+        if self.fits_at_home() {
+            return Ok(());
+        }
+        let action = action.unwrap_or("does something that distributed threads cannot do");
+        Err(Error::Incompatible(format!(
+            "the program {action}, which requires all of its memory on one host; resume the job on \
+             a larger host"
+        )))
     }
 
     /// Periodically compares the speed of the distributed threads with an estimate for this host
@@ -101,6 +108,19 @@ impl Home {
             self.warn_that_home_is_faster(host);
         }
         Ok(())
+    }
+
+    /// Periodically compares the loads of the nodes, and requests that threads move between them if
+    /// that puts idle CPUs to use.
+    pub(super) fn balance_load(&mut self) {
+        if self.phase != Phase::Distributed || !self.load_balancer.is_window_over(now()) {
+            return;
+        }
+        let (threads, cpus) = (self.deputies.placed(), self.peers.capacities());
+        for (tid, node) in self.load_balancer.end_window(now(), &threads, &cpus) {
+            self.deputies.set_default_node(tid, node);
+            self.stops.needs_new_placement = true;
+        }
     }
 
     /// Returns whether this host would be slower than the balance estimates: because a running
@@ -143,10 +163,10 @@ impl Home {
         let cause = match self.stops.reason.take() {
             Some(StopReason::Gather) => GatherCause::Request,
             Some(StopReason::GatherForAction(action)) => GatherCause::Action(action),
-            // Most signals need no gather. `is_reason_due` has ruled out `None`.
-            Some(StopReason::Signal) | None => match self.deliver_signals(tree, host, start)? {
-                Handling::Done => return Ok(()),
-                Handling::NeedsGather => GatherCause::Signal,
+            // Most pauses need no gather. `is_reason_due` has ruled out `None`.
+            Some(StopReason::Pause) | None => match self.serve_paused_threads(tree, host, start)? {
+                None => return Ok(()),
+                Some(cause) => cause,
             },
         };
         self.gather_and_report(tree, host, &cause)?;
@@ -170,19 +190,24 @@ impl Home {
         host: &mut dyn Host,
         cause: &GatherCause,
     ) -> Result<()> {
-        if !self.fits_at_home() {
-            return Err(cause.does_not_fit());
-        }
+        self.check_fit(cause.action())?;
 
         // The nodes are cleared after the gather, so fetch their measurements now.
         self.collect_profile(tree, host)?;
         self.gather(tree, host)?;
 
-        if let GatherCause::Action(action) = cause {
-            let text = format!("the program's threads return to one station whenever it {action}");
+        let occasion = match cause {
+            GatherCause::Action(action) => Some(format!("whenever it {action}")),
+            GatherCause::Frequent(action) => Some(format!(
+                "while it {action} frequently, or in an unusual way"
+            )),
+            GatherCause::Request | GatherCause::Signal => None,
+        };
+        if let Some(occasion) = occasion {
+            let text = format!("the program's threads return to one station {occasion}");
             self.warn(host, text);
         }
-        if matches!(cause, GatherCause::Signal | GatherCause::Action(_)) {
+        if cause.action().is_some() {
             // A recording of page accesses will miss those that follow on this host.
             Record::mark_gap()?;
         }
@@ -265,7 +290,11 @@ impl Home {
     }
 
     /// Takes every page that a node owns or has a copy of back into the original process.
-    fn fetch_all_pages(&mut self, tree: &mut ProcessTree, host: &mut dyn Host) -> Result<()> {
+    pub(super) fn fetch_all_pages(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+    ) -> Result<()> {
         // Stop answering the nodes' requests for pages.
         self.cache.freeze();
 
@@ -343,34 +372,43 @@ impl Home {
         self.clear(tree)
     }
 
-    /// Lets the paused threads enter their signal handlers, or return from them, while the
-    /// program's pages stay on the nodes. `paused_at` is when this pause has begun.
+    /// Lets the paused threads enter their signal handlers, return from them, or carry out their
+    /// [`HomeAction`]s, while the pages stay on the nodes. `paused_at` is when this pause has begun.
     ///
-    /// Stops at the first thread for which a gather is necessary, or faster.
-    fn deliver_signals(
+    /// Stops at the first thread for which a gather is necessary or faster, and returns the cause.
+    fn serve_paused_threads(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
         paused_at: Micros,
-    ) -> Result<Handling> {
-        let conditions = Conditions {
-            fits_at_home: self.fits_at_home(),
-            is_frequent: self.delivery_rate.is_frequent(paused_at),
-        };
+    ) -> Result<Option<GatherCause>> {
+        let conditions = self.conditions(paused_at);
         for tid in Vec::from_iter(self.deputies.tids()) {
+            let thread = self.deputies.thread(tid).ok_or(Error::Gone)?;
+            let action = thread.home_action.as_ref().map(HomeAction::describe);
             if self.deliver_to_thread(tree, host, tid, conditions)? == Handling::NeedsGather {
-                return Ok(Handling::NeedsGather);
+                return Ok(Some(
+                    action.map_or(GatherCause::Signal, GatherCause::Frequent),
+                ));
             }
         }
         self.delivery_rate.on_delivered(paused_at);
-        Ok(Handling::Done)
+        Ok(None)
     }
 
-    /// Lets the paused thread `tid` enter the handler of its first pending signal, or return from a
-    /// handler, while the program's pages stay on the nodes. Does nothing if it needs neither.
+    /// Returns what decides about a gather in a pause that has begun at `paused_at`.
+    pub(super) fn conditions(&self, paused_at: Micros) -> Conditions {
+        Conditions {
+            fits_at_home: self.fits_at_home(),
+            is_frequent: self.delivery_rate.is_frequent(paused_at),
+        }
+    }
+
+    /// Lets the paused thread `tid` enter the handler of its first pending signal, return from a
+    /// handler, or carry out its [`HomeAction`], while the program's pages stay on the nodes.
     ///
-    /// Returns `NeedsGather`, without delivering anything, if a gather is necessary or faster.
-    fn deliver_to_thread(
+    /// Returns `NeedsGather` if a gather is necessary or faster.
+    pub(super) fn deliver_to_thread(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
@@ -382,9 +420,14 @@ impl Home {
             Need::Nothing => Ok(Handling::Done),
             Need::Gather => Ok(Handling::NeedsGather),
             Need::Signal(delivery) => self.deliver_first_signal(tree, host, tid, delivery),
+            Need::Action(_) if conditions.is_frequent && conditions.fits_at_home => {
+                Ok(Handling::NeedsGather)
+            }
+            Need::Action(HomeAction::SharedAccess) => self.access_shared_mapping(tree, host, tid),
+            Need::Action(HomeAction::Spawn(buffers)) => self.spawn(tree, host, tid, buffers),
             Need::LeaveHandler { frame } => {
                 let tracee = self.memory.tracee(tid);
-                self.with_pinned(tree, host, &[frame], |tree| {
+                self.with_pinned(tree, host, &[written(frame)], |tree| {
                     signals::leave_handler(tree, tracee)
                 })?;
                 Ok(Handling::Done)
@@ -446,29 +489,40 @@ impl Home {
         info: SignalInfo,
     ) -> Result<Vec<SignalInfo>> {
         let (registers, frames) = signals::locate_frames(tree, tracee)?;
-        self.with_pinned(tree, host, &frames, |tree| {
+        self.with_pinned(tree, host, &frames.map(written), |tree| {
             signals::inject_signal(tree, tracee, registers, info)
         })
     }
 
-    /// Fetches the pages of the address `ranges` from the nodes into the original process, and
-    /// keeps them there (*pins* them) while `action` runs, so that the kernel can read and write
-    /// them. Parts that are not mapped are skipped.
-    fn with_pinned<T>(
+    /// Fetches the pages of `buffers` from the nodes into the original process, and keeps them there
+    /// (*pins* them) while `action` runs. Parts that the nodes do not mirror are skipped.
+    pub(super) fn with_pinned<T>(
         &mut self,
         tree: &mut ProcessTree,
         host: &mut dyn Host,
-        ranges: &[Range<u64>],
+        buffers: &[Buffer],
         action: impl FnOnce(&mut ProcessTree) -> Result<T>,
     ) -> Result<T> {
-        let mapped = ranges
-            .iter()
-            .flat_map(|it| self.memory.layout.within(it.clone()));
-        let pages = mapped.flat_map(Pages::covering);
-        let pin = self.cache.pin(pages.map(|it| (it, Claim::Write)));
-        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
+        let pin = self.pin_and_wait(tree, host, buffers)?;
         let result = action(tree);
         self.cache.unpin(pin);
         result
     }
+
+    /// Like [`with_pinned`](Self::with_pinned), but returns the pin, which the caller must release.
+    pub(super) fn pin_and_wait(
+        &mut self,
+        tree: &mut ProcessTree,
+        host: &mut dyn Host,
+        buffers: &[Buffer],
+    ) -> Result<PinId> {
+        let pin = self.cache.pin(claims(buffers, &self.memory.layout));
+        self.serve_until(tree, host, |home| home.cache.is_pinned(pin))?;
+        Ok(pin)
+    }
+}
+
+/// Returns a buffer that the kernel may read and write.
+fn written(range: Range<u64>) -> Buffer {
+    writes(range.start, range.end.saturating_sub(range.start))
 }

@@ -45,8 +45,8 @@ pub(super) struct Memory {
     pub(super) pid: Pid,
     pub(super) layout: Layout,
     pub(super) shared: SharedMappings,
-    /// The addresses that the nodes do not mirror: the vDSO, and the uncached shared mappings.
-    excluded: RangeSet,
+    /// The nodes do not mirror these addresses, like those of the uncached shared mappings.
+    vdso: Range<u64>,
     pagemap: Option<File>,
     /// The evicted pages that still occupy memory, and their size.
     evicted: RangeSet,
@@ -56,22 +56,24 @@ pub(super) struct Memory {
 impl Memory {
     /// Examines the mappings of the paused process `pid`, whose vDSO is at the addresses `vdso`.
     pub(super) fn new(pid: Pid, vdso: Range<u64>) -> Result<Self> {
-        let shared = SharedMappings::new(&procfs::maps(pid)?);
-        let mut excluded = shared.uncached.clone();
-        excluded.extend([vdso]);
-        Ok(Self {
+        let mut memory = Self {
             pid,
-            layout: Layout::read(pid, &excluded)?,
-            shared,
-            excluded,
+            vdso,
             pagemap: File::open(format!("/proc/{pid}/pagemap")).ok(),
             ..Self::default()
-        })
+        };
+        memory.layout = memory.update_shared_and_read_layout()?;
+        Ok(memory)
     }
 
-    /// Reads the process's current mappings, as far as the nodes mirror them.
-    pub(super) fn read_layout(&self) -> Result<Layout> {
-        Layout::read(self.pid, &self.excluded)
+    /// Reads the process's current mappings, and updates `shared`. Returns the mappings that the
+    /// nodes must mirror.
+    pub(super) fn update_shared_and_read_layout(&mut self) -> Result<Layout> {
+        let maps = procfs::maps(self.pid)?;
+        self.shared.update(&maps);
+        let mut excluded = self.shared.uncached.clone();
+        excluded.extend([self.vdso.clone()]);
+        Layout::new(self.pid, maps, &excluded)
     }
 
     /// Returns the thread `tid` of this process.
@@ -179,7 +181,7 @@ impl Frames for Memory {
 
         // Some page is not writable. Retry page by page, with the current mappings, to find out
         // whether that loses data.
-        let layout = self.read_layout()?;
+        let layout = self.update_shared_and_read_layout()?;
         let addresses = range.step_by(PAGE_BYTES as usize);
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
             // The nodes cannot have changed a page of a shared mapping, but another process may.
@@ -207,12 +209,6 @@ impl Frames for Memory {
     /// are not mapped read as zeros instead of failing, because a node may prefetch them during an
     /// `munmap`.
     fn read(&mut self, requested: Pages) -> Result<Contents> {
-        let is_uncached = |range| self.shared.uncached.within(range).next().is_some();
-        assert!(
-            !requested.ranges().any(is_uncached),
-            "a node has requested a page that it shares with other processes"
-        );
-
         // Pages that have never been accessed are known to be zero, so only the others are read.
         // `with` selects pages of the same block by their mask.
         let zero_mask = self.untouched_mask(requested);

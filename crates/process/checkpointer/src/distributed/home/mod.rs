@@ -10,8 +10,9 @@
 //!                                all deputies have stopped
 //! ```
 //!
-//! Checkpoints and signal deliveries happen in `Paused`. If the process dies in any phase, the home
-//! returns to `Local`. Any other error outside `Local` kills the job, and leads to `Ended`.
+//! Checkpoints, signal deliveries and [single steps](single_step) happen in `Paused`. If the process
+//! dies in any phase, the home returns to `Local`. Any other error outside `Local` kills the job,
+//! and leads to `Ended`.
 //!
 //! **Invariants**
 //! 1. The phase changes only as described above ([`Home::enter`]).
@@ -26,6 +27,7 @@ mod distribution_payoff;
 mod event_loop;
 mod gather;
 mod large_restore;
+mod load_balancer;
 mod memory;
 mod monitor;
 mod peers;
@@ -35,8 +37,10 @@ mod profile;
 mod schedule;
 mod shared_mappings;
 mod signals;
+mod single_step;
 mod snapshot;
 mod socket_calls;
+mod spawn;
 mod speedup;
 mod spin_yield;
 mod stop_requests;
@@ -62,6 +66,7 @@ use delegated_call::Calls;
 use deputy::Deputies;
 pub use large_restore::DelegatingSource;
 pub(crate) use large_restore::Unloaded;
+use load_balancer::LoadBalancer;
 use memory::Memory;
 use monitor::Monitor;
 use peers::Peers;
@@ -163,6 +168,7 @@ pub struct Home {
     load_reports: Vec<(NodeId, Vec<u8>)>,
 
     schedule: Schedule,
+    load_balancer: LoadBalancer,
     spin_search: SpinSearch,
     monitor: Monitor,
     speedup: Speedup,
@@ -208,6 +214,7 @@ impl Home {
             snapshot: Snapshot::default(),
             load_reports: Vec::new(),
             schedule: Schedule::default(),
+            load_balancer: LoadBalancer::default(),
             spin_search: SpinSearch::default(),
             monitor: Monitor::new(),
             speedup: Speedup::new(now()),

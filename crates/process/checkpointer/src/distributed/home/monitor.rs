@@ -14,7 +14,6 @@ use super::distribution_payoff::{Balance, Totals, Verdict};
 use super::peers::{Peer, Peers};
 use super::speedup::Speedup;
 use crate::PAGE_BYTES;
-use crate::distributed::affinity::Cpus;
 use crate::distributed::message::ToNode;
 use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now};
@@ -64,7 +63,7 @@ impl Monitor {
 
     /// Adds the balance's current window to `speedup`, which also counts the discarded ones.
     pub(super) fn add_balance_window_to(&self, speedup: &mut Speedup, peers: &Peers) {
-        let home_cpus = Cpus::capacity(&peers.cpus());
+        let home_cpus = peers.home_capacity();
         let estimate = self
             .balance
             .estimate_window(now(), totals(peers), home_cpus);
@@ -79,7 +78,7 @@ impl Monitor {
 
     /// Counts the balance's current window, and starts the next.
     pub(super) fn end_balance_window(&mut self, peers: &Peers) -> Verdict {
-        let home_cpus = Cpus::capacity(&peers.cpus());
+        let home_cpus = peers.home_capacity();
         let pages = peers.resident_bytes() / PAGE_BYTES;
         self.balance
             .end_window(now(), totals(peers), home_cpus, pages)

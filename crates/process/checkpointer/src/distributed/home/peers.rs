@@ -87,6 +87,20 @@ impl Peers {
         self.nodes.iter().map(|it| &it.cpus).collect()
     }
 
+    /// Returns the number of CPUs of each node, divided among the nodes on its machine.
+    pub(super) fn capacities(&self) -> Vec<f64> {
+        let cpus = self.cpus();
+        Vec::from_iter(cpus.iter().map(|it| it.capacity(&cpus)))
+    }
+
+    /// Returns the number of CPUs of the home, divided among the nodes on its machine. That
+    /// includes those that are joining.
+    pub(super) fn home_capacity(&self) -> f64 {
+        let nodes = self.nodes.iter().chain(&self.joining);
+        let cpus = Vec::from_iter(nodes.map(|it| &it.cpus));
+        self.home().cpus.capacity(&cpus)
+    }
+
     /// Returns the number of distinct CPUs of all nodes, including those that are joining.
     pub(super) fn total_cpus(&self) -> usize {
         Cpus::total(self.nodes.iter().chain(&self.joining).map(|it| &it.cpus))

@@ -13,6 +13,8 @@ pub(super) struct Placement {
     /// The expected number of threads, if it is known.
     team_size: Option<NonZero<usize>>,
     ranks: BTreeMap<Pid, usize>,
+    /// The nodes of the threads that the [load balancer](super::load_balancer) has moved.
+    moved: BTreeMap<Pid, NodeId>,
 }
 
 impl Placement {
@@ -20,12 +22,16 @@ impl Placement {
         Self {
             team_size,
             ranks: BTreeMap::new(),
+            moved: BTreeMap::new(),
         }
     }
 
     /// Returns the node for thread `tid`, based on the thread's *rank*. The first call for a thread
     /// assigns it the lowest free rank, which the thread keeps until it exits.
     pub(super) fn place(&mut self, tid: Pid, node_count: usize) -> NodeId {
+        if let Some(&node) = self.moved.get(&tid) {
+            return node;
+        }
         let rank = self
             .ranks
             .get(&tid)
@@ -46,9 +52,20 @@ impl Placement {
         node as NodeId
     }
 
+    /// Makes `node` the node of thread `tid`, regardless of its rank.
+    pub(super) fn set_moved(&mut self, tid: Pid, node: NodeId) {
+        self.moved.insert(tid, node);
+    }
+
+    /// Forgets all moves, because the nodes may have other ids in the next distribution.
+    pub(super) fn forget_moves(&mut self) {
+        self.moved.clear();
+    }
+
     /// Frees the rank of a thread that has exited.
     pub(super) fn remove(&mut self, tid: Pid) {
         self.ranks.remove(&tid);
+        self.moved.remove(&tid);
     }
 
     /// Frees the ranks of the threads that have exited at home.

@@ -11,7 +11,7 @@ use plurix_sys::cgroup::available_memory;
 
 use crate::distributed::node::{RESERVE_BYTES, measurement_period};
 use crate::distributed::openmp::Team;
-use crate::distributed::{HomeOptions, REPORT_PERIOD_MAX, now};
+use crate::distributed::{HomeOptions, now};
 use crate::sys::Pid;
 use crate::tracer::ProcessTree;
 use crate::{PAGE_BYTES, procfs};
@@ -25,12 +25,39 @@ const STAY_FACTOR: Micros = 10;
 /// threads of a program that constantly needs the home thus remain there.
 const USEFUL_DISTRIBUTION: Micros = 1_000_000;
 const REPEATED_STAY_MAX: Micros = 60_000_000;
-/// The time at home before a program without an OpenMP team is distributed. It is about eight times
-/// as long as moving a page there and back takes.
-const DELAY_PER_PAGE: Micros = 250;
-const DELAY_MAX: Micros = 600_000_000;
-/// The usual size of a thread's stack, which is mostly unused.
-const STACK_BYTES: u64 = 8 << 20;
+/// The cost of an attempt to distribute threads that does not pay: a fixed part, and one for each
+/// page, which moves there and back.
+const ATTEMPT_COST: Micros = 100_000;
+const ATTEMPT_COST_PER_PAGE: Micros = 12;
+/// The interval between two counts of the runnable threads: a minimum, and a part for each thread.
+const SAMPLE_PERIOD_MIN: Micros = 40_000;
+const SAMPLE_PERIOD_PER_THREAD: Micros = 2000;
+
+/// The CPUs on which threads can run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Capacity {
+    /// Number of CPUs of the home, and of all nodes.
+    pub(super) home: f64,
+    pub(super) total: f64,
+}
+
+impl Capacity {
+    /// Returns the share of their time that `runnable` threads would save on all nodes, if they did
+    /// not communicate.
+    fn possible_saving(self, runnable: usize) -> f64 {
+        let busy_cpus = self.total.min(runnable as f64);
+        (1.0 - self.home / busy_cpus).max(0.0)
+    }
+}
+
+/// A process that waits for the distribution of its threads.
+#[derive(Debug, Clone, Copy)]
+struct Waiting {
+    pid: Pid,
+    sampled_at: Micros,
+    /// The time that the process could have saved on all nodes.
+    forgone_gain: Micros,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
@@ -40,8 +67,8 @@ pub(super) struct Schedule {
     pub(super) check_at: Micros,
     /// Whether this host was running out of memory at the latest such call.
     pub(super) is_short_of_memory: bool,
-    /// The latest process that could have been distributed, and since when.
-    candidate_since: Option<(Pid, Micros)>,
+    /// The latest process that could have been distributed.
+    waiting: Option<Waiting>,
     /// When the threads were last distributed.
     distributed_at: Micros,
     /// The duration of the stay after the latest gather.
@@ -90,50 +117,52 @@ impl Schedule {
         (count > 1).then_some(pid)
     }
 
-    /// Postpones `stay_until` if it has passed, but process `pid` has not run at home long enough.
-    /// Returns whether it has done so.
+    /// Postpones `stay_until` if it has passed, but process `pid` has not needed more CPUs for long
+    /// enough. Returns whether it has done so.
+    ///
+    /// The threads move once they could have saved as much time as a failed attempt costs. There is
+    /// no wait if the user has asked for distribution, or if the program needs the other hosts'
+    /// memory. Neither is there for an OpenMP team, whose pages are best placed by their first use.
     pub(super) fn extend_stay_if_too_short(
         &mut self,
         tree: &ProcessTree,
         pid: Pid,
+        capacity: Capacity,
         options: &HomeOptions,
     ) -> bool {
-        if now() < self.stay_until {
+        let is_requested = options.always_distributes || options.is_profiling;
+        if now() < self.stay_until || is_requested || self.is_short_of_memory || Team::exists(pid) {
             return false;
         }
-        let delay = self.remaining_delay(tree, pid, options);
-        // The delay changes with the size of the process, so it is computed again soon.
-        self.stay_until = now() + delay.min(REPORT_PERIOD_MAX);
-        delay > 0
-    }
 
-    /// Returns how much longer process `pid` should run on this host alone, before its threads are
-    /// distributed. The wait starts at the first call for that process.
-    ///
-    /// Few programs without an OpenMP team gain from distribution, so such a program must first run
-    /// much longer than moving its data would take.
-    fn remaining_delay(&mut self, tree: &ProcessTree, pid: Pid, options: &HomeOptions) -> Micros {
-        let since = self.note_candidate(pid);
+        let threads = tree.tasks.threads(pid);
+        let period = SAMPLE_PERIOD_MIN.max(SAMPLE_PERIOD_PER_THREAD * threads.len() as Micros);
+        let runnable = threads.into_iter().filter(|tid| is_runnable(*tid)).count();
+        let forgone_gain = self.add_sample(pid, capacity.possible_saving(runnable), period);
 
-        // There is no wait if the user has asked for distribution, if the program needs the other
-        // hosts' memory, or if it uses OpenMP.
-        let is_requested = options.always_distributes || options.is_profiling;
-        if is_requested || self.is_short_of_memory || Team::is_openmp_program(pid) {
-            return 0;
+        let pages = procfs::stat(pid).map_or(0, |stat| stat.rss);
+        let must_stay = forgone_gain < ATTEMPT_COST + ATTEMPT_COST_PER_PAGE * pages;
+        if must_stay {
+            self.stay_until = now() + period;
         }
-
-        let delay = (estimate_data_pages(tree, pid) * DELAY_PER_PAGE).min(DELAY_MAX);
-        (since + delay).saturating_sub(now())
+        must_stay
     }
 
-    /// Records that process `pid` is the candidate for distribution, and returns since when.
-    fn note_candidate(&mut self, pid: Pid) -> Micros {
-        let since = match self.candidate_since {
-            Some((candidate, since)) if candidate == pid => since,
-            _ => now(),
-        };
-        self.candidate_since = Some((pid, since));
-        since
+    /// Records that process `pid` could have saved this `share` of the time since its previous
+    /// sample, which was due one `period` ago. Returns how much time it could have saved so far.
+    fn add_sample(&mut self, pid: Pid, share: f64, period: Micros) -> Micros {
+        let previous = self.waiting.filter(|it| it.pid == pid);
+        let forgone_gain = previous.map_or(0, |it| {
+            // A longer interval includes a pause, or a stay for another reason.
+            let elapsed = (now() - it.sampled_at).min(2 * period);
+            it.forgone_gain + (share * elapsed as f64) as Micros
+        });
+        self.waiting = Some(Waiting {
+            pid,
+            sampled_at: now(),
+            forgone_gain,
+        });
+        forgone_gain
     }
 
     /// Brings the next check forward to `time`, or to `stay_until` if that is earlier.
@@ -143,6 +172,7 @@ impl Schedule {
 
     pub(super) fn on_distributed(&mut self) {
         self.distributed_at = now();
+        self.waiting = None;
     }
 
     /// Keeps the threads at home for a while, after a gather that has begun at `start`.
@@ -157,10 +187,25 @@ impl Schedule {
     }
 }
 
-/// Estimates the number of pages with data of process `pid`.
-fn estimate_data_pages(tree: &ProcessTree, pid: Pid) -> u64 {
-    // `VmData` is in KiB. It includes the mostly unused stacks of all threads but the main one.
-    let stack_bytes = (tree.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
-    let data_bytes = procfs::status(pid).map_or(0, |status| status.vmdata.unwrap_or(0) << 10);
-    data_bytes.saturating_sub(stack_bytes) / PAGE_BYTES
+/// Returns whether thread `tid` is running, or waits for a CPU.
+fn is_runnable(tid: Pid) -> bool {
+    // The state follows the thread's name, which is in parentheses.
+    let stat = procfs::read_text(tid, &format!("task/{tid}/stat")).unwrap_or_default();
+    let state = stat.rsplit_once(") ");
+    state.is_some_and(|(_, fields)| fields.starts_with('R'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_threads_without_a_cpu_at_home_can_gain() {
+        let capacity = Capacity {
+            home: 4.0,
+            total: 16.0,
+        };
+        let savings = [0, 4, 8, 16, 100].map(|it| capacity.possible_saving(it));
+        assert_eq!(savings, [0.0, 0.0, 0.5, 0.75, 0.75]);
+    }
 }

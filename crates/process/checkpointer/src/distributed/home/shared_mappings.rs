@@ -5,13 +5,15 @@
 //! processes, so each shared mapping is one of two kinds:
 //!
 //! - A *stable file* is mapped read-only, and has not changed for a while. The nodes cache it.
-//! - Any other mapping is *uncached*. The nodes treat it as unmapped, and an access gathers the
-//!   threads. System calls, including futex calls, can use it, because the home executes them.
+//! - Any other mapping is *uncached*. The nodes treat it as unmapped, and the home executes each
+//!   access in a [single step](super::single_step). System calls, including futex calls, can use it
+//!   too, because the home executes them.
 //!
 //! **Invariants**
-//! 1. The shared mappings do not change while the threads are distributed. A call that could change
-//!    one gathers the threads first.
-//! 2. No node has a page of an uncached mapping, and no page is written back to a shared mapping.
+//! 1. While the threads are distributed, shared mappings are only created and removed, and keep
+//!    their kind. A call that could change one otherwise gathers the threads first.
+//! 2. No page is written back to a shared mapping. A node can have a page of an uncached one only
+//!    through a request from before its creation, and neither threads nor checkpoints use that page.
 //! 3. After a stable file has changed, no system call returns until the threads have been gathered.
 //!    A thread that learns of a change through a lock or a message therefore reads the new bytes.
 
@@ -35,24 +37,44 @@ pub(super) struct SharedMappings {
     all: RangeSet,
     pub(super) uncached: RangeSet,
     /// The stable files, except those of the system, which are assumed not to change.
-    stable_files: Vec<(PathBuf, Version)>,
+    stable_files: Vec<StableFile>,
+}
+
+#[derive(Debug)]
+struct StableFile {
+    /// The addresses at which it is mapped.
+    addresses: RangeSet,
+    path: PathBuf,
+    version: Version,
 }
 
 impl SharedMappings {
-    /// Classifies the shared mappings among `maps`.
-    pub(super) fn new(maps: &[Vma]) -> Self {
-        let mut shared = Self::default();
-        for vma in maps.iter().filter(|vma| vma.is_shared) {
-            shared.all.extend([vma.range.clone()]);
-            if vma.protection == libc::PROT_READ && is_system_file(vma) {
+    /// Forgets the shared mappings that `maps` no longer has, and classifies its new ones.
+    pub(super) fn update(&mut self, maps: &[Vma]) {
+        let shared_maps = || maps.iter().filter(|vma| vma.is_shared);
+        let current = RangeSet::from_iter(shared_maps().map(|vma| vma.range.clone()));
+        let known = std::mem::replace(&mut self.all, current);
+        self.uncached = self.uncached.intersection(&self.all);
+        self.stable_files.retain_mut(|file| {
+            file.addresses = file.addresses.intersection(&self.all);
+            !file.addresses.is_empty()
+        });
+
+        for vma in shared_maps() {
+            // The kernel may have merged a new mapping with an old one.
+            let addresses = RangeSet::from_iter([vma.range.clone()]).difference(&known);
+            if addresses.is_empty() || (vma.protection == libc::PROT_READ && is_system_file(vma)) {
                 continue;
             }
             match version_if_stable(vma) {
-                Some(version) => shared.stable_files.push((vma.name.clone(), version)),
-                None => shared.uncached.extend([vma.range.clone()]),
+                Some(version) => self.stable_files.push(StableFile {
+                    addresses,
+                    path: vma.name.clone(),
+                    version,
+                }),
+                None => self.uncached.extend(addresses.iter()),
             }
         }
-        shared
     }
 
     /// Returns whether any address in `range` belongs to a shared mapping.
@@ -63,8 +85,8 @@ impl SharedMappings {
     /// Returns a stable file that has changed, or that its path no longer leads to.
     pub(super) fn changed_file(&self) -> Option<&Path> {
         let mut files = self.stable_files.iter();
-        let (path, _) = files.find(|(path, version)| Version::of(path) != Some(*version))?;
-        Some(path)
+        let changed = files.find(|file| Version::of(&file.path) != Some(file.version))?;
+        Some(&changed.path)
     }
 }
 

@@ -17,7 +17,7 @@ use libc::*;
 use plurix_coherence::Micros;
 
 use super::deputy::Deputies;
-use super::thread::Thread;
+use super::thread::{HomeAction, Thread};
 use super::{ALL_SIGNALS, NO_SIGNAL};
 use crate::arch::{self, Registers, signal_frame, stub};
 use crate::distributed::now;
@@ -34,6 +34,8 @@ pub(super) const STOP_SIGNALS: RangeInclusive<i32> = SIGSTOP..=SIGTTOU;
 const JOB_CONTROL_SIGNALS: RangeInclusive<i32> = SIGCONT..=SIGTTOU;
 /// The threads are gathered if deliveries would take more than one part in this many of the time.
 const DELIVERY_ONE_IN: Micros = 10;
+/// That share is averaged over this time, so that a series of a few pauses needs no gather.
+const DELIVERY_WINDOW: Micros = 3_000_000;
 const ACTION: &str = "deliver a signal";
 
 /// What a signal does to a process.
@@ -62,7 +64,7 @@ impl Disposition {
 }
 
 /// Returns the signal set that contains only `signal`.
-fn mask_of(signal: i32) -> u64 {
+pub(super) fn mask_of(signal: i32) -> u64 {
     1 << (signal - 1)
 }
 
@@ -79,7 +81,7 @@ struct Pending {
 pub(super) struct Conditions {
     /// Whether the home has enough memory for all pages.
     pub(super) fits_at_home: bool,
-    /// Whether this pause follows the previous delivery closely.
+    /// Whether the recent pauses have taken too much time.
     pub(super) is_frequent: bool,
 }
 
@@ -173,22 +175,22 @@ pub(super) fn queue(tree: &mut ProcessTree, tracee: Tracee, signals: &[SignalInf
     Ok(())
 }
 
-/// Bounds the share of the time that is spent in pauses for signals.
+/// Bounds the share of the time that is spent in pauses, with a leaky bucket.
 #[derive(Debug, Default)]
 pub(super) struct DeliveryRate {
-    /// A signal before this time counts as frequent, and gathers the threads.
-    next_delivery_at: Micros,
+    /// The time by which the earlier pauses amount to the permitted share.
+    drained_at: Micros,
 }
 
 impl DeliveryRate {
-    /// Returns whether a pause that has begun at `paused_at` follows the previous one closely.
+    /// Returns whether a pause that has begun at `paused_at` exceeds the permitted share.
     pub(super) fn is_frequent(&self, paused_at: Micros) -> bool {
-        paused_at < self.next_delivery_at
+        paused_at + DELIVERY_WINDOW < self.drained_at
     }
 
     /// Notes that the deliveries of the pause that has begun at `paused_at` are complete.
     pub(super) fn on_delivered(&mut self, paused_at: Micros) {
-        self.next_delivery_at = now() + DELIVERY_ONE_IN * (now() - paused_at);
+        self.drained_at = self.drained_at.max(paused_at) + DELIVERY_ONE_IN * (now() - paused_at);
     }
 }
 
@@ -200,6 +202,8 @@ pub(super) enum Need {
     Gather,
     /// The thread has a signal, which must be delivered in this way.
     Signal(Delivery),
+    /// The thread must do something at home.
+    Action(HomeAction),
     /// The thread is returning from a handler, for which the kernel reads this signal `frame`.
     LeaveHandler {
         frame: Range<u64>,
@@ -215,6 +219,9 @@ pub(super) fn examine_thread(
     conditions: Conditions,
 ) -> Result<Need> {
     let registers = ptrace::registers(tid).context(ACTION)?;
+
+    // If a signal comes first, the thread asks for its action again afterwards.
+    let action = thread.home_action.take();
 
     // Prefer a gather for a signal such as SIGSEGV. The faulting instruction is then repeated
     // at home, where the kernel raises the signal with all of its details.
@@ -240,7 +247,7 @@ pub(super) fn examine_thread(
         let frame = signal_frame::read_by_sigreturn(&registers);
         return Ok(Need::LeaveHandler { frame });
     }
-    Ok(Need::Nothing)
+    Ok(action.map_or(Need::Nothing, Need::Action))
 }
 
 /// Removes the saved signals of thread `tid`, and returns the first one and the others. A
@@ -382,7 +389,11 @@ fn convert_foreign_frame(tree: &mut ProcessTree, tracee: Tracee) -> Result<()> {
 }
 
 /// Resumes a thread with `signal`, and stops it before it returns to user mode.
-fn resume_and_stop_in_kernel(tree: &mut ProcessTree, tid: Pid, signal: i32) -> Result<()> {
+pub(super) fn resume_and_stop_in_kernel(
+    tree: &mut ProcessTree,
+    tid: Pid,
+    signal: i32,
+) -> Result<()> {
     ptrace::interrupt(tid).context(ACTION)?;
     ptrace::resume(tid, signal).context(ACTION)?;
     tree.events.wait_for(tid).map(drop)

@@ -126,7 +126,7 @@ impl Snapshot {
     }
 
     /// Returns the addresses of the pages that the frozen nodes own, and of the modified ones.
-    pub(super) fn remote_pages(&self) -> RemotePages {
+    pub(super) fn remote_pages(&self, uncached: &RangeSet) -> RemotePages {
         // Each entry has the owned pages of one block, and the mask of those that may have changed
         // since the last checkpoint.
         let mut owned = Vec::from_iter(self.owners.values().flat_map(|it| &it.pages));
@@ -138,9 +138,11 @@ impl Snapshot {
         let modified = owned
             .iter()
             .flat_map(|it| it.pages.with(it.modified).ranges());
+        let all = RangeSet::from_iter(owned.iter().flat_map(|it| it.pages.ranges()));
         RemotePages {
-            all: owned.iter().flat_map(|it| it.pages.ranges()).collect(),
-            modified: modified.collect(),
+            // A node's page in an `uncached` shared mapping is left over from an earlier mapping.
+            all: all.difference(uncached),
+            modified: RangeSet::from_iter(modified).difference(uncached),
         }
     }
 

@@ -20,8 +20,6 @@ const DURATION_MIN: Micros = 1_000_000;
 pub(super) enum Bottleneck {
     NoOtherStation,
     OneThread,
-    /// The [schedule](super::schedule) has not distributed the threads yet.
-    InitialDelay,
     /// The program does something that works only at home. The text follows "the program".
     Action(String),
     PageTransfers,
@@ -34,10 +32,6 @@ impl fmt::Display for Bottleneck {
         f.write_str(match self {
             Self::NoOtherStation => "no other station is available",
             Self::OneThread => "no process has several threads",
-            Self::InitialDelay => {
-                "a program without OpenMP first runs on one station for about a minute per GiB, \
-                 unless it is started with --always-distribute"
-            }
             Self::Action(action) => return write!(f, "the program {action}"),
             Self::PageTransfers => {
                 "the threads wait for pages from other stations; --profile shows which data"

@@ -8,8 +8,9 @@ use crate::sys::Pid;
 /// Why the threads return to their deputies. A later variant includes the earlier ones.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StopReason {
-    /// A thread enters or leaves a signal handler.
-    Signal,
+    /// A thread enters or leaves a signal handler, or has a
+    /// [`HomeAction`](super::thread::HomeAction).
+    Pause,
     /// The threads are gathered.
     Gather,
     /// The threads are gathered because of an action of the program, which is shown to the user.

@@ -34,6 +34,7 @@ use super::memory::Memory;
 use super::peers::Peers;
 use super::stop_requests::{StopReason, StopRequests};
 use super::syscall_plan::{self, BufferContents, Plan};
+use super::thread::HomeAction;
 use super::{NO_SIGNAL, Phase};
 use crate::arch::{Registers, SYSCALL_BYTES, stub};
 use crate::distributed::message::{Call, ToNode};
@@ -254,6 +255,13 @@ impl Calls {
             }
             _ => BufferContents::NotFetched,
         };
+        if let Some(buffers) = syscall_plan::vfork_buffers(number, registers.arguments(), contents)
+        {
+            let thread = parts.deputies.thread(tid).ok_or(Error::Gone)?;
+            thread.home_action = Some(HomeAction::Spawn(buffers));
+            parts.stops.add(StopReason::Pause);
+            return Ok(None);
+        }
         let plan = match number {
             libc::SYS_exit_group => {
                 // With `exiting` set, the process exits once the threads stop, and no page moves.
@@ -263,7 +271,7 @@ impl Calls {
             }
             libc::SYS_rt_sigreturn => {
                 // The call replaces all registers, so it is handled like the delivery of a signal.
-                parts.stops.add(StopReason::Signal);
+                parts.stops.add(StopReason::Pause);
                 return Ok(None);
             }
             libc::SYS_exit => syscall_plan::exit_plan(tree, parts.memory.tracee(tid), contents)?,
@@ -374,7 +382,7 @@ impl Calls {
         }
 
         // No call needs the deputy now.
-        if parts.phase != Phase::Pausing {
+        if !matches!(parts.phase, Phase::Pausing | Phase::Paused) {
             parts.deputies.park(tree, tid)?;
         }
         Ok(())
@@ -489,7 +497,7 @@ impl Calls {
     /// The thread gets its `result` from `advance_call`, once both are complete.
     fn update_layout(&mut self, parts: &mut CallParts<'_>, tid: Pid, result: i64) -> Result<()> {
         let delegation = self.by_tid.get_mut(&tid).ok_or(Error::Gone)?;
-        let layout = parts.memory.read_layout()?;
+        let layout = parts.memory.update_shared_and_read_layout()?;
         let changes = parts.memory.layout.changes(&layout);
 
         let remapped = parts.memory.layout.mapped_or_unmapped_by(&changes);

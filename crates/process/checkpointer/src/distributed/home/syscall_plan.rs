@@ -40,6 +40,10 @@ const RUSAGE: u64 = size_of::<rusage>() as u64;
 /// Size of `struct robust_list_head`.
 const ROBUST_LIST_HEAD_BYTES: u64 = 24;
 
+/// Two of the program's actions, phrased to follow "the program".
+pub(super) const STARTS_CHILD: &str = "starts a child process";
+const FORKS: &str = "starts a child process with fork";
+
 const IOVECS_MAX: u64 = 1024;
 /// The flags with which `clone` creates an ordinary thread, and those that it may have as well.
 const THREAD: c_int = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD;
@@ -134,9 +138,31 @@ pub(super) fn plan(
     })
 }
 
+/// Returns the memory that the kernel accesses if the call is a `vfork` in any of its forms, and
+/// otherwise `None`. The flags of `clone3` are known only once its `contents` have been fetched.
+pub(super) fn vfork_buffers(
+    number: c_long,
+    arguments: [u64; 6],
+    contents: BufferContents<'_>,
+) -> Option<Vec<Buffer>> {
+    const VFORK: u64 = (CLONE_VM | CLONE_VFORK) as u64;
+    let [first, size, ..] = arguments;
+    match number {
+        // The lowest byte is the signal for the child's exit.
+        SYS_clone if first & !(CSIGNAL as u64) == VFORK => Some(Vec::new()),
+        SYS_clone3 => {
+            let flags = contents.read::<u64>(first)? & !linux_raw_sys::general::CLONE_CLEAR_SIGHAND;
+            (flags == VFORK).then(|| vec![reads(first, size.min(PAGE_BYTES))])
+        }
+        _ => legacy_syscalls::VFORK_CALLS
+            .contains(&number)
+            .then(Vec::new),
+    }
+}
+
 /// Returns what a system call that concerns mappings needs while the threads are distributed: the
 /// buffers to fetch from the nodes, and the pages whose contents it replaces. Returns `None` if the
-/// nodes cannot mirror its effect, as for a new or existing `shared` mapping.
+/// nodes cannot mirror its effect, as for a change to a `shared` mapping.
 fn mapping_plan(number: c_long, arguments: [u64; 6], shared: &SharedMappings) -> Option<Plan> {
     // The third argument is `advice` only for `madvise`, and the fourth is `flags` only for `mmap`
     // and `mremap`.
@@ -149,8 +175,11 @@ fn mapping_plan(number: c_long, arguments: [u64; 6], shared: &SharedMappings) ->
     // `mremap` with a length of zero duplicates a shared mapping.
     let is_shared = shared.overlaps(address..address.saturating_add(length.max(1)));
     Some(match number {
-        SYS_mmap | SYS_munmap | SYS_mprotect | SYS_mremap if is_shared => return None,
-        SYS_mmap if flags & (MAP_SHARED | MAP_GROWSDOWN) != 0 => return None,
+        SYS_mprotect | SYS_mremap if is_shared => return None,
+        SYS_mmap if flags & MAP_GROWSDOWN != 0 => return None,
+        SYS_mmap if flags & MAP_FIXED != 0 && (is_shared || flags & MAP_SHARED != 0) => {
+            return None;
+        }
         SYS_mmap if flags & MAP_FIXED != 0 => Plan::remapping(vec![], pages),
         SYS_mmap | SYS_munmap | SYS_mprotect | SYS_brk => Plan::remapping(vec![], none_replaced),
         // The kernel may move the pages, so it needs their contents.
@@ -276,7 +305,7 @@ fn file_buffers(
         SYS_writev | SYS_pwritev | SYS_pwritev2 => iovec_buffers(contents, b, c, reads),
         SYS_chdir | SYS_truncate => vec![reads(a, PATH)],
         SYS_openat | SYS_faccessat | SYS_faccessat2 | SYS_unlinkat | SYS_mkdirat | SYS_fchmodat
-        | SYS_fchownat => vec![reads(b, PATH)],
+        | SYS_fchownat | SYS_mknodat => vec![reads(b, PATH)],
         SYS_symlinkat => vec![reads(a, PATH), reads(c, PATH)],
         SYS_renameat2 | SYS_linkat => vec![reads(b, PATH), reads(d, PATH)],
         SYS_statfs => vec![reads(a, PATH), writes(b, STAT)],
@@ -405,11 +434,11 @@ fn thread_buffers(
 /// unsupported use of a call that is otherwise supported.
 pub(super) fn describe(number: c_long) -> String {
     match number {
-        SYS_clone | SYS_clone3 => "starts a child process",
-        _ if legacy_syscalls::FORK_CALLS.contains(&number) => "starts a child process",
+        SYS_clone | SYS_clone3 => FORKS,
+        _ if legacy_syscalls::FORK_CALLS.contains(&number) => FORKS,
         SYS_execve | SYS_execveat => "executes another program",
-        SYS_mmap => "maps memory with MAP_SHARED or MAP_GROWSDOWN",
-        SYS_munmap | SYS_mprotect | SYS_mremap => "changes a shared mapping, or moves a mapping",
+        SYS_mmap => "maps memory with MAP_GROWSDOWN, or shared memory with MAP_FIXED",
+        SYS_mprotect | SYS_mremap => "changes a shared mapping, or moves a mapping",
         SYS_exit => "ends its main thread, or a thread that holds a robust mutex",
         SYS_timer_create..=SYS_timer_delete | SYS_getitimer | SYS_setitimer => "uses a timer",
         SYS_sendto | SYS_recvfrom | SYS_sendmsg | SYS_recvmsg => "uses MSG_WAITALL or MSG_ZEROCOPY",

@@ -6,12 +6,33 @@
 
 use plurix_coherence::{Micros, NodeId, Waiter};
 
+use super::syscall_plan::STARTS_CHILD;
 use crate::arch::Context;
 use crate::distributed::message::StoppedThread;
 use crate::distributed::now;
+use crate::distributed::syscall_buffers::Buffer;
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::ERESTARTSYS;
 use crate::tracer::TimedWait;
+
+/// What a thread does at home in the next pause, while the pages stay on the nodes.
+#[derive(Debug)]
+pub(super) enum HomeAction {
+    /// It executes an instruction that accesses a shared mapping.
+    SharedAccess,
+    /// It calls `vfork`, for which the kernel accesses these buffers.
+    Spawn(Vec<Buffer>),
+}
+
+impl HomeAction {
+    /// Describes the action for the user, phrased to follow "the program".
+    pub(super) fn describe(&self) -> &'static str {
+        match self {
+            Self::SharedAccess => "accesses memory that is mapped with MAP_SHARED",
+            Self::Spawn(_) => STARTS_CHILD,
+        }
+    }
+}
 
 /// A distributed thread.
 #[derive(Debug)]
@@ -30,6 +51,7 @@ pub(super) struct Thread {
     /// are delivered once the threads have stopped.
     pub(super) signals: Vec<SignalInfo>,
     pub(super) fault_signal: Option<SignalInfo>,
+    pub(super) home_action: Option<HomeAction>,
 }
 
 impl Thread {
@@ -45,6 +67,7 @@ impl Thread {
             context: None,
             signals: Vec::new(),
             fault_signal: None,
+            home_action: None,
         }
     }
 

@@ -194,7 +194,7 @@ impl Node {
     ///
     /// Returns when to call this again. The caller sends the queued messages, which `poll` returns.
     pub(super) fn advance(&mut self, send_budget: usize) -> Result<Option<Micros>> {
-        let now = self.statistics.update(&self.threads, &self.cache);
+        let now = self.statistics.update(&mut self.threads, &self.cache);
 
         let measurement_due = self.limit_memory(now)?;
         let protocols_due = self.advance_protocols(send_budget, now)?;
@@ -308,7 +308,7 @@ impl Node {
 
     /// Reads the pending page faults of this node's threads from the userfaultfd, and handles each.
     pub(super) fn on_faults(&mut self) -> Result<()> {
-        let now = self.statistics.update(&self.threads, &self.cache);
+        let now = self.statistics.update(&mut self.threads, &self.cache);
         self.update_recorded_phase()?;
         for fault in self.shadow.userfault.faults().context("read page faults")? {
             let fault = Fault {
@@ -374,9 +374,10 @@ impl Node {
         self.statistics.usage.pushed_pages += self.cache.take_pushed_pages();
 
         let available = self.capacity.available;
+        let (usage, active_times) = (self.statistics.usage, self.threads.take_active_times());
         let report = self
             .reporter
-            .compose(self.statistics.usage, times, available, &self.cache);
+            .compose(usage, times, active_times, available, &self.cache);
         self.send(ToHome::Report(Box::new(report)));
         self.reporter.on_reported(available);
     }

@@ -110,7 +110,7 @@ impl Node {
         tid: Pid,
         reported: Stop,
     ) -> Result<()> {
-        let now = self.statistics.update(&self.threads, &self.cache);
+        let now = self.statistics.update(&mut self.threads, &self.cache);
         let mut is_32_bit_call = false;
         if reported == Stop::Syscall {
             let call = ptrace::syscall(tid).map_err(|_| killed())?;

@@ -31,7 +31,7 @@ impl Node {
         events: &mut Events,
         message: ToNode,
     ) -> Result<()> {
-        self.statistics.update(&self.threads, &self.cache);
+        self.statistics.update(&mut self.threads, &self.cache);
 
         // The threads may still be reading pages whose invalidation was delayed. Evict those before
         // the threads learn anything newer from the home, such as the result of a system call.

@@ -61,17 +61,20 @@ impl Reporter {
         self.reported_at + period
     }
 
-    /// Returns a report of the node's `usage`, its threads' CPU `times`, and its memory.
+    /// Returns a report of the node's `usage`, its threads' CPU `times` and `active_times`, and its
+    /// memory.
     pub(super) fn compose(
         &mut self,
         usage: Usage,
         times: Vec<(Pid, u64)>,
+        active_times: Vec<(Pid, Micros)>,
         available: u64,
         cache: &Cache,
     ) -> Report {
         Report {
             usage,
             times,
+            active_times,
             available,
             resident: cache.resident_bytes(),
             modified_pages: self.modified_pages(cache),
@@ -112,7 +115,7 @@ impl Statistics {
     /// Advances `current_time` to the present, and returns it. Adds the elapsed time to the node's
     /// statistics, once for each thread, under what that thread is doing. Call this before any
     /// thread changes its state.
-    pub(super) fn update(&mut self, threads: &Threads, cache: &Cache) -> Micros {
+    pub(super) fn update(&mut self, threads: &mut Threads, cache: &Cache) -> Micros {
         let now = now();
         let elapsed = now - self.current_time;
         self.current_time = now;

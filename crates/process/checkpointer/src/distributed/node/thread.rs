@@ -60,6 +60,8 @@ pub(super) struct Thread {
     pub(super) registers: Registers,
     /// The CPU time of the shadow thread at the last report, in nanoseconds.
     cpu_time: u64,
+    /// For how long the thread has been `Running` or `Fetching` since the last report.
+    active_time: Micros,
     /// The end of the futex wait that the thread is in, which may have begun before it was started.
     pub(super) deadline: Option<Micros>,
     /// Whether the home has a signal for the thread.
@@ -86,6 +88,7 @@ impl Thread {
             // The kernel thread may have run other threads before, whose time must not be reported
             // again.
             cpu_time: cpu_time(tid),
+            active_time: 0,
             deadline: None,
             has_signal: false,
             is_spinning: false,
@@ -195,8 +198,11 @@ impl Threads {
 
     /// Adds the `elapsed` time to the node's statistics (`usage`), once for each thread. The time
     /// goes to the counter for what that thread is doing, such as waiting for a page of `cache`.
-    pub(super) fn add_time(&self, usage: &mut Usage, cache: &Cache, elapsed: Micros) {
-        for (tid, thread) in &self.by_tid {
+    pub(super) fn add_time(&mut self, usage: &mut Usage, cache: &Cache, elapsed: Micros) {
+        for (tid, thread) in &mut self.by_tid {
+            if matches!(thread.state, State::Running | State::Fetching) {
+                thread.active_time += elapsed;
+            }
             if cache.is_waiting(*tid) {
                 usage.faulting += elapsed;
             } else {
@@ -219,6 +225,13 @@ impl Threads {
             thread.cpu_time = total;
         }
         times
+    }
+
+    /// Returns the `id` of each thread, with the time since the last call in which it has wanted to
+    /// run.
+    pub(super) fn take_active_times(&mut self) -> Vec<(Pid, Micros)> {
+        let threads = self.by_tid.values_mut();
+        Vec::from_iter(threads.map(|it| (it.id, std::mem::take(&mut it.active_time))))
     }
 
     /// Forgets for how long the registers of each thread have been unchanged.
