@@ -3,6 +3,7 @@
 use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::CpuSet;
 
 use super::{HOSTS, Outcome, RESTORED, RUN, Run, Sandbox};
 use crate::common::cgroup::Cgroup;
@@ -198,6 +199,33 @@ fn openmp_constructs_work_with_the_replaced_synchronization() {
 }
 
 #[test]
+fn openmp_constructs_work_with_llvm_and_its_runtime() {
+    if !plurix_skip::require_program("clang", &["--version"]) {
+        return;
+    }
+    let sandbox = Sandbox::compile("clang", "constructs.c", "-fopenmp -w");
+    assert_eq!(sandbox.native("../constructs").text(), "replaced: 0\n");
+    let line = format!("$PLURIX run {ON} 3 --checkpoint-interval 500ms ../constructs");
+    sandbox.native(&line).assert_prints("replaced: 1\n");
+}
+
+#[test]
+fn a_renamed_runtime_that_is_loaded_later_is_replaced() {
+    let sandbox = Sandbox::with_program("plugin_host.c", "-ldl");
+    let library = Sandbox::with_program("constructs.c", "-fopenmp -shared -fPIC");
+    fs::copy(library.0.join("constructs"), sandbox.0.join("original.so")).unwrap();
+    // Python wheels give their copies of libgomp other names. This name has the same length.
+    let rename = "LC_ALL=C sed 's/libgomp.so.1/libgomp-1.so/g'";
+    let script = format!(
+        "{rename} $(cc -print-file-name=libgomp.so) >libgomp-1.so; {rename} ../original.so >wheel.so
+        LD_LIBRARY_PATH=. $PLURIX run {ON} 2 ../plugin_host ./wheel.so ../original.so"
+    );
+    // Only the first of two runtimes is replaced.
+    let outcome = sandbox.native(&script);
+    outcome.assert_prints("replaced: 1\nreplaced: 0\n");
+}
+
+#[test]
 fn posix_barriers_are_messages_and_roll_back() {
     let sandbox = Sandbox::with_program("barriers.c", "");
     assert_eq!(sandbox.native("../barriers").text(), "bypassed: 0\n");
@@ -310,8 +338,8 @@ fn spin_loops_yield_on_a_station_with_one_core() {
 
 #[test]
 fn threads_that_mostly_communicate_return_to_one_station() {
-    // Without libgomp, the program would end before it is distributed.
-    let flags = "-DROUNDS=1000 -Wl,--no-as-needed -lgomp";
+    // Without an OpenMP team, threads that take turns would not be distributed.
+    let flags = "-DROUNDS=1000 -fopenmp";
     let sandbox = Sandbox::with_program("sharing.c", flags);
     for (options, returns) in [("--stations", true), (ON, false)] {
         let outcome = sandbox.native(&format!("$PLURIX run {options} 2 ../sharing"));
@@ -327,7 +355,7 @@ fn status_explains_why_a_second_station_brings_no_gain() {
         ("../sharing", "the threads wait for"),
     ];
     for (program, bottleneck) in cases {
-        let flags = "-DROUNDS=500000000 -Wl,--no-as-needed -lgomp";
+        let flags = "-DROUNDS=500000000 -fopenmp";
         let sandbox = Sandbox::with_program("sharing.c", flags);
         let run = sandbox.start(&format!(
             "exec $PLURIX run --dir ../heap --stations 2 {program}"
@@ -364,14 +392,10 @@ fn only_a_hard_limit_on_the_address_space_prevents_distribution() {
 }
 
 #[test]
-fn threads_that_access_shared_memory_return_to_one_station_with_a_warning() {
+fn threads_that_access_shared_memory_have_their_native_result() {
     let sandbox = Sandbox::with_program("process.c", "");
     let outcome = sandbox.native(&format!("STEPS_DELAY=2000 $PLURIX run {ON} 2 ../process"));
     outcome.assert_prints(sandbox.native("../process").text());
-    assert_contains(
-        &outcome.log,
-        "accesses memory that is mapped with MAP_SHARED",
-    );
 }
 
 #[test]
@@ -387,8 +411,86 @@ fn sockets_an_idle_semaphore_and_a_mapped_input_leave_the_threads_distributed() 
     let outcome = run.kill_shadow_and_finish(1);
     outcome.assert_equals(&sandbox.native("../ordinary_io"));
     assert_contains(&outcome.log, "maps a file that changes");
-    assert_contains(
-        &outcome.log,
-        "accesses memory that is mapped with MAP_SHARED",
-    );
+    outcome.assert_logs("MAP_SHARED", false);
+}
+
+#[test]
+fn child_processes_and_new_shared_mappings_leave_the_threads_distributed() {
+    let sandbox = Sandbox::with_program("children.c", "");
+    let run_all = |prefix: &str, actions: &str| {
+        let each =
+            format!("for action in {actions}; do {prefix} ../children $action || exit; done");
+        sandbox.native(&format!("rm -f fifo; {each}; cat greeting"))
+    };
+    let distributed = format!("DISTRIBUTED=1 $PLURIX run {ON} 2");
+    let outcome = run_all(&distributed, "0 1 2 3 4");
+    outcome.assert_logs("one station", false);
+    outcome.assert_prints(run_all("", "0 1 2 3 4").text());
+
+    // A child that may block needs the other threads to run.
+    let outcome = run_all(&distributed, "5");
+    outcome.assert_prints("jello\n");
+    assert_contains(&outcome.log, "starts a child process");
+
+    let outcome = run_all(&distributed, "6");
+    outcome.assert_prints("jello\n");
+    assert_contains(&outcome.log, "mapped with MAP_SHARED frequently");
+}
+
+#[test]
+fn the_blocks_of_different_workers_get_separate_pages() {
+    let sandbox = Sandbox::with_program("isolation.c", "");
+    let outcome = sandbox.native("../isolation; $PLURIX run --stations 2 ../isolation");
+    outcome.assert_prints("separate: 0, packed: 1\nseparate: 1, packed: 1\n");
+}
+
+/// Returns two of the CPUs that the test may use, or `None` after reporting a skip.
+fn two_cpus() -> Option<[usize; 2]> {
+    let allowed = rustix::thread::sched_getaffinity(None).unwrap();
+    let mut cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+    let pair = cpus.next().zip(cpus.next());
+    plurix_skip::or_skip("cpus", pair.ok_or("the test needs two CPUs")).map(Into::into)
+}
+
+#[test]
+fn a_busy_thread_moves_to_an_idle_station() {
+    let Some([first, second]) = two_cpus() else {
+        return;
+    };
+    let sandbox = Sandbox::with_program("unbalanced.c", "");
+    let script = format!("taskset -c {first},{second} $PLURIX run {ON} 2 ../unbalanced");
+    sandbox.native(&script).assert_prints("balanced\n");
+}
+
+#[test]
+fn a_job_sees_the_cpus_of_all_its_hosts_also_after_a_resume() {
+    let Some(cpus) = two_cpus() else {
+        return;
+    };
+    let (sandbox, Some(cluster)) = (Sandbox::new(), Cluster::start(None)) else {
+        return;
+    };
+    for (host, cpu) in cluster.network.hosts().iter().zip(cpus) {
+        let mut only = CpuSet::new();
+        only.set(cpu);
+        for pid in host.processes() {
+            rustix::thread::sched_setaffinity(Some(pid), &only).unwrap();
+        }
+    }
+    // Binding itself to all CPUs must not let the job escape from those of its host.
+    let script = "unset OMP_NUM_THREADS; nproc; echo waiting >&2
+        until [ -e ../resumed ]; do sleep 0.1; done
+        taskset -p $(taskset -p $$ | sed 's/.* //') $$ >/dev/null; nproc
+        ! grep -c 'Cpus_allowed_list.*[-,]' /proc/self/status";
+    fs::write(sandbox.0.join("count.sh"), script).unwrap();
+    let start = || {
+        let line = "--stations 2 sh ../count.sh";
+        sandbox.spawn(sandbox.command_on(&cluster, "node0,node1", line))
+    };
+    let mut run = start();
+    run.wait_for_log("waiting");
+    run.signal(Signal::TERM);
+    assert_eq!(run.finish().text(), "2\n");
+    fs::write(sandbox.0.join("resumed"), "").unwrap();
+    start().finish().assert_prints("2\n0\n");
 }

@@ -36,6 +36,10 @@ int main(void) {
     early = calloc(1 << 20, sizeof *early); /* early */
     pthread_barrier_init(&barrier, NULL, 2);
     pthread_create(&thread, NULL, work, (void *)1);
+#ifdef _OPENMP
+#pragma omp parallel num_threads(2)
+    (void)total[0];
+#endif
     work(NULL);
     pthread_join(thread, NULL);
     printf("%ld\n", per_thread[0] + per_thread[1] + total[0] + early[5000] + late[5000]);
