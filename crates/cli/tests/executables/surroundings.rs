@@ -301,3 +301,9 @@ fn a_stopped_job_repeats_no_work() {
     outcome.assert_logs("warning", false);
     sandbox.native("wc -l <../job/out").assert_prints("300\n");
 }
+
+#[test]
+fn a_job_starts_without_ignored_signals() {
+    let outcome = Sandbox::new().native("$PLURIX run grep SigIgn /proc/self/status");
+    outcome.assert_prints("SigIgn:\t0000000000000000\n");
+}

@@ -117,9 +117,21 @@ impl Spawn<'_> {
 
 /// Resets the actions and the mask of signals, because ignored and blocked ones survive `execve`.
 fn reset_signals() -> io::Result<()> {
-    for signal in 1..libc::SIGRTMIN() {
-        // SAFETY: the default action needs no handler.
-        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    // The C library's wrapper rejects the signals that it reserves, which `posix_spawn` ignores.
+    let default_action = [0_u64; 4];
+    let (no_previous, mask_bytes) = (0_usize, size_of::<u64>());
+    for signal in 1..=libc::c_long::from(u64::BITS) {
+        let action = default_action.as_ptr();
+        // SAFETY: `action` is as large as the kernel's structure, and needs no handler.
+        unsafe {
+            libc::syscall(
+                libc::SYS_rt_sigaction,
+                signal,
+                action,
+                no_previous,
+                mask_bytes,
+            )
+        };
     }
     set_signal_mask(0)
 }
