@@ -444,6 +444,19 @@ fn the_blocks_of_different_workers_get_separate_pages() {
     outcome.assert_prints("separate: 0, packed: 1\nseparate: 1, packed: 1\n");
 }
 
+#[test]
+fn a_sanitized_program_runs_and_its_leak_check_is_refused_with_advice() {
+    let sandbox = Sandbox::with_program("sharing.c", "-fsanitize=address");
+    for stations in ["", "--stations 2"] {
+        let run = format!("$PLURIX run {stations} ../sharing");
+        let outcome = sandbox.native(&format!(
+            "! {run} >/dev/null && LSAN_OPTIONS=detect_leaks=0 {run}"
+        ));
+        outcome.assert_prints("800\n");
+        assert_contains(&outcome.log, "set LSAN_OPTIONS=detect_leaks=0");
+    }
+}
+
 /// Returns two of the CPUs that the test may use, or `None` after reporting a skip.
 fn two_cpus() -> Option<[usize; 2]> {
     let allowed = rustix::thread::sched_getaffinity(None).unwrap();

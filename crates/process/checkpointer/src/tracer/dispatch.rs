@@ -80,6 +80,10 @@ fn classify(call: &Syscall, caller: Caller) -> Treatment {
         return Treatment::Translated(Translated::Library);
     }
 
+    if call.number == SYS_clone && call.arguments[0] as c_int & CLONE_UNTRACED != 0 {
+        return Treatment::Observed(Observed::UntracedClone);
+    }
+
     let mmap_flags = call.arguments[3] as c_int;
     match policy.treatment {
         // A private mapping cannot change its file, so it matters only as an allocation.
@@ -288,6 +292,14 @@ impl ProcessTree {
                 refused.context("refuse a mount of the program")?;
             }
             Observed::FileSystemContext => {}
+            Observed::UntracedClone => {
+                let text = "the program cannot create a process with CLONE_UNTRACED under Plurix; \
+                            if it uses AddressSanitizer or LeakSanitizer, set \
+                            LSAN_OPTIONS=detect_leaks=0";
+                host.warn(text.to_owned());
+                let refused = ptrace::skip_syscall(tracee.tid, -i64::from(EPERM));
+                refused.context("refuse a process of the program")?;
+            }
             // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
             Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
             // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.

@@ -36,6 +36,8 @@ pub(crate) enum Observed {
     SendSignal { argument: usize },
     /// It reveals a signal without delivering it.
     InspectSignals,
+    /// It creates a process that could not be traced, and so could make no filtered call.
+    UntracedClone,
     /// It ends one thread.
     ThreadExit,
     /// It uses a futex with priority inheritance, whose word contains a thread id.

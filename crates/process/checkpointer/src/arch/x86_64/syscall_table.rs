@@ -191,7 +191,10 @@ static TABLE: &[(&[c_long], Policy)] = &[
     ], Policy::PASSES),
 
     // Processes and threads.
-    (&[SYS_fork, SYS_vfork, SYS_clone, SYS_set_tid_address, SYS_getpgrp, SYS_setsid],
+    (&[SYS_clone], Policy::IDENTITY.ids(&[Id::Result]).when(&[
+        stop_if(&[HasAnyBit(0, CLONE_UNTRACED)]),
+    ])),
+    (&[SYS_fork, SYS_vfork, SYS_set_tid_address, SYS_getpgrp, SYS_setsid],
         Policy::IDENTITY.ids(&[Id::Result])),
     // The ids are in memory, where they are not translated. Libraries use `clone` instead.
     (&[SYS_clone3], Policy::PASSES.when(&[refuse_in(TranslatedIds)])),

@@ -71,7 +71,7 @@ impl Home {
         needed < RESERVE_BYTES / 2 || needed + RESERVE_BYTES <= report.available
     }
 
-    /// Fails unless this host has room for all pages, which the program needs for its `action`.
+    /// Fails unless all pages fit on this host, which the program needs for its `action`.
     pub(super) fn check_fit(&self, action: Option<&str>) -> Result<()> {
         if self.fits_at_home() {
             return Ok(());

@@ -3,7 +3,7 @@
 //!
 //! Such a child uses its parent's memory for a few thousand instructions, and then executes another
 //! program. The home pauses the threads, and [single-steps](super::single_step) the child until
-//! then. If the child does anything unusual, the threads are gathered, and it continues by itself.
+//! then. If the child does anything unusual, the threads are gathered, and it runs freely.
 //!
 //! The *home* is the host of the original process, and the *nodes* run its threads. A *pin* brings
 //! pages from the nodes, and keeps them at home. A *gather* moves all threads and pages there. The

@@ -1,7 +1,7 @@
 /* Keeps the heap blocks of different threads on different pages.
  *
  * glibc gives each thread an arena of its own. But the primary thread often allocates the state of
- * all workers, and a worker's state can lie beside a block that it shares with the others. Such
+ * all workers, and a worker's state can be next to a block that it shares with the others. Such
  * blocks come from call sites with a few live blocks per thread, whereas a site that allocates the
  * program's data has thousands. The first blocks of each site are therefore *isolated*: they get
  * pages of their own. A site is a return address with a stack depth, which distinguishes the
@@ -11,9 +11,6 @@
  * An isolated block is an ordinary block from `memalign`. Code whose imports have not been
  * redirected can therefore resize or free it, which only leaves its site with fewer blocks.
  */
-
-void *__libc_malloc(size_t);
-#pragma weak __libc_malloc
 
 enum {
     /* Each thread has a table of two to this power sites. That and the limits bound the waste. */
@@ -25,6 +22,8 @@ enum {
     /* An isolated block is slower to allocate, so the limit also applies to the allocations in each
      * period of two to this power cycles. */
     PERIOD_BITS = 25,
+    /* Number of allocations of a busy site per reading of the clock. */
+    CLOCK_INTERVAL = 64,
     /* Larger blocks share only a small part of their pages, or get a mapping of their own. */
     ISOLATED_BYTES_MAX = 100 << 10,
     /* glibc's bytes between two blocks. */
@@ -34,7 +33,7 @@ enum {
 struct site {
     /* Number of isolated blocks that have not been freed. */
     _Atomic uint16_t live;
-    /* Number of blocks that have been isolated in the latest period in which any was. */
+    /* Number of allocations since the site has last noticed a new period, and that period. */
     uint16_t recent, period;
 };
 
@@ -55,7 +54,6 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
 } own_table;
 
 static void enable_isolation(void) {
-    if (malloc != __libc_malloc) return;
     /* Plurix sets this variable to the number of CPUs, unless the user has set it. */
     const char *text = getenv("OMP_NUM_THREADS");
     unsigned long threads = text ? strtoul(text, NULL, 10) : 0;
@@ -84,9 +82,12 @@ static inline __attribute__((always_inline)) struct site *isolating_site(size_t 
     uint64_t key = 31 * caller + (uintptr_t)__builtin_frame_address(0);
     struct site *site = &own_table.sites[key * 0x9e3779b97f4a7c15 >> (64 - SITE_BITS)];
     if (site->live >= own_table.limit) return NULL;
+    uint16_t earlier = site->recent++;
+    /* Reading the clock takes as long as `malloc`, so a busy site does it only now and then. */
+    if (earlier >= own_table.limit + CLOCK_INTERVAL && earlier % CLOCK_INTERVAL) return NULL;
     uint16_t period = cycle_count() >> PERIOD_BITS;
-    if (site->period != period) site->period = period, site->recent = 0;
-    return site->recent < own_table.limit ? site : NULL;
+    if (site->period != period) site->period = period, site->recent = 1;
+    return site->recent <= own_table.limit ? site : NULL;
 }
 
 /* The last word of an isolated block is its *tag*: the sum of this value and its site's index. */
@@ -102,7 +103,6 @@ static void *isolate(struct site *site, size_t bytes) {
     if (!block) return NULL;
     *tag_of(block) = first_tag(block) + (site - tables.sites);
     site->live++;
-    site->recent++;
     return block;
 }
 
@@ -150,13 +150,4 @@ static void *isolating_realloc(void *block, size_t bytes) {
     memcpy(moved, block, old_bytes < bytes ? old_bytes : bytes);
     isolating_free(block);
     return moved;
-}
-
-/* Returns the replacement for a function of the allocator, if it has one. */
-static void *allocator_replacement(const char *name) {
-    if (!primary_limit) return NULL;
-    if (*name == 'm' && strcmp(name, "malloc") == 0) return isolating_malloc;
-    if (*name == 'c' && strcmp(name, "calloc") == 0) return isolating_calloc;
-    if (*name == 'r' && strcmp(name, "realloc") == 0) return isolating_realloc;
-    return *name == 'f' && strcmp(name, "free") == 0 ? isolating_free : NULL;
 }

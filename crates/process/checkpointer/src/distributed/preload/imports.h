@@ -53,15 +53,20 @@ HOOK(dlopen, leave_region, IMPORTED(dlopen))
 HOOK(dlsym, before_lookup, IMPORTED(dlsym))
 HOOK(pthread_exit, leave_region, IMPORTED(pthread_exit))
 
-/* Returns the replacement for a function of the C library, if it has one. */
-static void *libc_replacement(const char *name) {
-    if (*name != 'd' && *name != 'p') return NULL;
-    if (dlopen && strcmp(name, "dlopen") == 0) return hook_dlopen;
-    if (dlsym && strcmp(name, "dlsym") == 0) return hook_dlsym;
-    if (pthread_exit && strcmp(name, "pthread_exit") == 0) return hook_pthread_exit;
-    bool is_barrier = objects.has_known_barriers && strcmp(name, "pthread_barrier_wait") == 0;
-    return is_barrier ? wait_at_barrier : NULL;
-}
+static const struct libc_function {
+    const char *name;
+    void *original, *replacement;
+    enum { HOOKED_FUNCTION, BARRIER_FUNCTION, ALLOCATOR_FUNCTION } kind;
+} LIBC_FUNCTIONS[] = {
+    {"dlopen", dlopen, hook_dlopen, HOOKED_FUNCTION},
+    {"dlsym", dlsym, hook_dlsym, HOOKED_FUNCTION},
+    {"pthread_exit", pthread_exit, hook_pthread_exit, HOOKED_FUNCTION},
+    {"pthread_barrier_wait", pthread_barrier_wait, wait_at_barrier, BARRIER_FUNCTION},
+    {"malloc", malloc, isolating_malloc, ALLOCATOR_FUNCTION},
+    {"calloc", calloc, isolating_calloc, ALLOCATOR_FUNCTION},
+    {"realloc", realloc, isolating_realloc, ALLOCATOR_FUNCTION},
+    {"free", free, isolating_free, ALLOCATOR_FUNCTION},
+};
 
 #define HOOK_ENTRY(name) {#name, hook_##name},
 #define ENTRY(name) {#name, name},
@@ -182,13 +187,28 @@ static bool replace(const struct importer *importer, void **address, void *repla
     return true;
 }
 
-static void redirect_libc(struct importer *importer, struct import import) {
-    if (import.type != PLT_RELOCATION && import.type != GOT_RELOCATION) return;
-    if (!replace(importer, import.address, libc_replacement(import.name)))
-        objects.is_unsupported = true;
-    /* Programs compare pointers with `malloc`, so its address is retained where that is possible. */
+/* Returns whether `import`, which names `function`, may be replaced. */
+static bool is_replaceable(const struct importer *importer, struct import import,
+                           const struct libc_function *function) {
+    if (import.type != PLT_RELOCATION && import.type != GOT_RELOCATION) return false;
+    if (!function->original) return false;
+    if (function->kind == BARRIER_FUNCTION) return objects.has_known_barriers;
+    if (function->kind == HOOKED_FUNCTION) return true;
+
+    /* Programs compare pointers with `malloc`, so its address is retained if possible. */
     bool is_for_calls = import.type == PLT_RELOCATION || !importer->tags[DT_PLTRELSZ];
-    if (is_for_calls) replace(importer, import.address, allocator_replacement(import.name));
+    /* An object that was loaded with `RTLD_DEEPBIND` may have an allocator of its own. */
+    void *current = *import.address;
+    bool is_glibc = current == function->original || contains(importer->object, current);
+    return primary_limit && is_for_calls && is_glibc;
+}
+
+static void redirect_libc(struct importer *importer, struct import import) {
+    EACH(it, LIBC_FUNCTIONS) {
+        if (*import.name != *it->name || strcmp(import.name, it->name) != 0) continue;
+        if (!is_replaceable(importer, import, it)) continue;
+        objects.is_unsupported |= !replace(importer, import.address, it->replacement);
+    }
 }
 
 static void redirect_openmp(struct importer *importer, struct import import) {
@@ -291,10 +311,13 @@ static void redirect_objects(size_t first, size_t end) {
     objects.has_known_barriers = has_known_barriers();
 
     /* `dlopen` could deadlock inside `dl_iterate_phdr`, so each object takes a pass of its own. */
+    bool had_runtime = runtime.object.dlpi_phnum;
     for (size_t index = first; index < end; index++) {
         struct pass pass = visit_objects((struct pass){index, index + 1});
         if (pass.index > index) examine_possible_runtime(&pass.object);
     }
+    /* An earlier object may have imports that only a new runtime defines. */
+    if (!had_runtime && runtime.object.dlpi_phnum) first = 0;
     visit_objects((struct pass){first, end, .visit = redirect_object});
 
     /* The program must not find an error message from the lookups. */

@@ -1,9 +1,9 @@
 /* Replaces OpenMP's fork, join, barrier and loop scheduling, and `pthread_barrier_wait`, with
  * versions that share no pages. Also separates the heap blocks of different threads.
  *
- * The library is preloaded, exports nothing, and redirects the imports of the other objects. Its
- * parts form one translation unit, in which each uses only those before it, apart from two
- * declarations in regions.h.
+ * The library is preloaded, and redirects the imports of the other objects instead of exporting its
+ * functions. Its parts form one translation unit, in which each uses only those before it, apart
+ * from two declarations in regions.h.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -32,7 +32,9 @@
 #pragma weak pthread_barrier_init
 #pragma weak pthread_barrier_wait
 #pragma weak pthread_exit
-/* musl lacks this. */
+/* musl lacks these. */
+const char *gnu_get_libc_version(void);
+#pragma weak gnu_get_libc_version
 #pragma weak mallopt
 
 enum { PAGE_BYTES = 4096 };
@@ -47,8 +49,17 @@ enum { PAGE_BYTES = 4096 };
 #include "allocator.h"
 #include "imports.h"
 
+/* AddressSanitizer refuses to start after a preloaded library, which might replace its functions.
+ * This is the only export, and a program's own definition takes precedence. */
+const char *__asan_default_options(void) { return "verify_asan_link_order=0"; }
+
+/* Other allocators also define glibc's internal names, such as `__libc_malloc`. */
+static void enable_isolation_for_glibc(const struct dl_phdr_info *object) {
+    if (contains(object, gnu_get_libc_version) && contains(object, malloc)) enable_isolation();
+}
+
 static __attribute__((constructor)) void initialize(void) {
     self.is_primary = true;
-    enable_isolation();
+    visit_objects((struct pass){0, SIZE_MAX, .visit = enable_isolation_for_glibc});
     redirect_imports();
 }
