@@ -4,9 +4,9 @@
  * all workers, and a worker's state can be next to a block that it shares with the others. Such
  * blocks come from call sites with a few live blocks per thread, whereas a site that allocates the
  * program's data has thousands. The first blocks of each site are therefore *isolated*: they get
- * pages of their own. A site is a return address with a stack depth, which distinguishes the
- * callers of wrappers such as `operator new` (Barrett and Zorn, "Using lifetime predictors to
- * improve memory allocation performance", PLDI 1993).
+ * pages of their own. A site is a return address with a stack depth and a small size, which
+ * distinguish the callers of wrappers such as `operator new` (Barrett and Zorn, "Using lifetime
+ * predictors to improve memory allocation performance", PLDI 1993).
  *
  * An isolated block is an ordinary block from `memalign`. Code whose imports have not been
  * redirected can therefore resize or free it, which only leaves its site with fewer blocks.
@@ -14,16 +14,17 @@
 
 enum {
     /* Each thread has a table of two to this power sites. That and the limits bound the waste. */
-    SITE_BITS = 11,
+    SITE_BITS = 12,
     /* Threads get no table once there are two to this power tables. */
-    TABLE_BITS = 9,
+    TABLE_BITS = 8,
     /* Maximum number of isolated blocks per site. The primary thread has two more per thread. */
     SITE_LIMIT = 4,
-    /* An isolated block is slower to allocate, so the limit also applies to the allocations in each
-     * period of two to this power cycles. */
+    /* An isolated block is slower to allocate. In each period of two to the power of `PERIOD_BITS`
+     * cycles, a site therefore isolates at most `BURST` blocks more than its limit. */
     PERIOD_BITS = 25,
-    /* Number of allocations of a busy site per reading of the clock. */
-    CLOCK_INTERVAL = 64,
+    BURST = 64,
+    /* Smaller sizes usually identify a type. */
+    TYPE_BYTES_MAX = 256,
     /* Larger blocks share only a small part of their pages, or get a mapping of their own. */
     ISOLATED_BYTES_MAX = 100 << 10,
     /* glibc's bytes between two blocks. */
@@ -79,15 +80,16 @@ static inline __attribute__((always_inline)) struct site *isolating_site(size_t 
     if (bytes > ISOLATED_BYTES_MAX) return NULL;
     if (!own_table.sites) claim_table();
     uint64_t caller = (uintptr_t)__builtin_return_address(0);
-    uint64_t key = 31 * caller + (uintptr_t)__builtin_frame_address(0);
+    uint64_t type = bytes < TYPE_BYTES_MAX ? bytes : 0;
+    uint64_t key = 31 * caller + (uintptr_t)__builtin_frame_address(0) + (type << 48);
     struct site *site = &own_table.sites[key * 0x9e3779b97f4a7c15 >> (64 - SITE_BITS)];
     if (site->live >= own_table.limit) return NULL;
-    uint16_t earlier = site->recent++;
+    uint16_t earlier = site->recent++, recent_max = own_table.limit + BURST;
     /* Reading the clock takes as long as `malloc`, so a busy site does it only now and then. */
-    if (earlier >= own_table.limit + CLOCK_INTERVAL && earlier % CLOCK_INTERVAL) return NULL;
+    if (earlier >= recent_max && earlier % BURST) return NULL;
     uint16_t period = cycle_count() >> PERIOD_BITS;
     if (site->period != period) site->period = period, site->recent = 1;
-    return site->recent <= own_table.limit ? site : NULL;
+    return site->recent <= recent_max ? site : NULL;
 }
 
 /* The last word of an isolated block is its *tag*: the sum of this value and its site's index. */
