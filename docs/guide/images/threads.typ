@@ -11,6 +11,14 @@
   XSBench: (0.81, 0.43),
   CoMD: (0.74, 0.54),
   "NPB BT": (0.64, 0.53),
+  xz: (0.89, 0.50),
+  Numba: (0.89, 0.51),
+  "Clustal Omega": (0.87, 0.89),
+  par2: (0.86, 0.51),
+  blastp: (0.80, 0.51),
+  hmmsearch: (0.51, 0.55),
+  KMeans: (0.47, 0.54),
+  "bwa mem": (0.43, 0.51),
 )
 
 #let draw(x, y) = for (row, (distributed, single)) in speeds.values().enumerate() {

@@ -373,7 +373,7 @@ impl Home {
     }
 
     /// Lets the paused threads enter their signal handlers, return from them, or carry out their
-    /// [`HomeAction`]s, while the pages stay on the nodes. `paused_at` is when this pause has begun.
+    /// [`HomeAction`]s, while the pages stay on the nodes. The pause has begun at `paused_at`.
     ///
     /// Stops at the first thread for which a gather is necessary or faster, and returns the cause.
     fn serve_paused_threads(
@@ -494,8 +494,8 @@ impl Home {
         })
     }
 
-    /// Fetches the pages of `buffers` from the nodes into the original process, and keeps them there
-    /// (*pins* them) while `action` runs. Parts that the nodes do not mirror are skipped.
+    /// Fetches the pages of `buffers` from the nodes into the original process, and keeps them
+    /// there (*pins* them) while `action` runs. Parts that the nodes do not mirror are skipped.
     pub(super) fn with_pinned<T>(
         &mut self,
         tree: &mut ProcessTree,
@@ -509,7 +509,7 @@ impl Home {
         result
     }
 
-    /// Like [`with_pinned`](Self::with_pinned), but returns the pin, which the caller must release.
+    /// Like [`with_pinned`](Self::with_pinned), but returns the pin for the caller to release.
     pub(super) fn pin_and_wait(
         &mut self,
         tree: &mut ProcessTree,

@@ -13,7 +13,7 @@
 //! 1. While the threads are distributed, shared mappings are only created and removed, and keep
 //!    their kind. A call that could change one otherwise gathers the threads first.
 //! 2. No page is written back to a shared mapping. A node can have a page of an uncached one only
-//!    through a request from before its creation, and neither threads nor checkpoints use that page.
+//!    through a request from before its creation, and no thread or checkpoint uses that page.
 //! 3. After a stable file has changed, no system call returns until the threads have been gathered.
 //!    A thread that learns of a change through a lock or a message therefore reads the new bytes.
 

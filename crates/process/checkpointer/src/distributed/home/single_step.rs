@@ -31,7 +31,7 @@ pub(super) enum Step {
     SystemCall,
     /// A process has sent this signal, which has not been delivered. The instruction has not run.
     Signaled(SignalInfo),
-    /// The instruction can run only with all pages, or has raised a signal that it will raise again.
+    /// The instruction needs all pages, or has raised a signal that it will raise again.
     NeedsAllPages,
 }
 

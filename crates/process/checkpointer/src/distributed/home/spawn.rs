@@ -293,8 +293,8 @@ impl Child {
     }
 }
 
-/// Lets thread `tid` execute the `syscall` instruction at which it has stopped. Returns the stop for
-/// a new process, for a signal that precedes the call, or for the call's return.
+/// Lets thread `tid` execute the `syscall` instruction at which it has stopped. Returns the stop
+/// for a new process, for a signal that precedes the call, or for the call's return.
 fn run_call(tree: &mut ProcessTree, tid: Pid) -> Result<Stop> {
     loop {
         ptrace::resume_to_syscall(tid, NO_SIGNAL).context(ACTION)?;
