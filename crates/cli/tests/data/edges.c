@@ -1,8 +1,10 @@
 /* Threads exchange the boundaries of their chunks of an array, and accumulate a sum under a
- * lock. After `--threads N`, an argument is a command to run in the third iteration. */
+ * lock. After `--threads N`, an argument is a command to run after a `fork` in the third
+ * iteration. */
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <unistd.h>
 
 #define PAGES 64
 #define PAGE_DOUBLES 512
@@ -24,7 +26,7 @@ void *work(void *number) {
     for (long page = first; page < end; page++)
       for (int at = 0; at < PAGE_DOUBLES; at++)
         to[page * PAGE_DOUBLES + at] = from[(page + 1) % PAGES * PAGE_DOUBLES + at] + page;
-    if (command && me == 0 && step == 2 && system(command)) abort();
+    if (command && me == 0 && step == 2 && fork() == 0) _exit(system(command));
     pthread_barrier_wait(&all->step);
   }
   for (long page = first; page < end; page++) mine += all->now[page * PAGE_DOUBLES];

@@ -27,6 +27,8 @@ int main(int count, char **arguments) {
         /* None of these may need all memory on one host. */
         CHECK(signal(SIGUSR1, on_signal) != SIG_ERR && raise(SIGUSR1) == 0 && raise(SIGWINCH) == 0);
         CHECK(dlclose(dlopen("libm.so.6", RTLD_NOW)) == 0);
+        /* This pause is long, so a program that fits on one host might be gathered for it. */
+        if (step == STEPS / 2 && atol(arguments[1]) > 512) CHECK(system("exit 3") == 3 << 8);
         printf("%d %lu\n", signals, sum), fflush(stdout);
     }
 }

@@ -18,7 +18,7 @@ use super::delegated_call::claims;
 use super::distribution_payoff::Verdict;
 use super::monitor::would_spin_at_home;
 use super::primary_thread::Primary;
-use super::signals::{Conditions, Delivery, Handling, Need};
+use super::signals::{Conditions, Delivery, DeliveryRate, Handling, Need};
 use super::speedup::Bottleneck;
 use super::spin_yield::SpinSearch;
 use super::thread::HomeAction;
@@ -369,6 +369,9 @@ impl Home {
             let (event_tid, stop) = tree.events.next()?.ok_or(Error::Gone)?;
             ignore_gone(tree.handle(host, event_tid, stop))?;
         }
+
+        // The pauses of this process must not count against the job's next one.
+        self.delivery_rate = DeliveryRate::default();
         self.clear(tree)
     }
 
