@@ -48,7 +48,6 @@ impl Benchmark {
                     | "executable-resume"
                     | "executable-host-loss"
                     | "dmtcp"
-                    | "dmtcp-append"
             )
     }
 }
@@ -147,9 +146,7 @@ benchmarks! {
     }
     "Comparison with DMTCP" {
         "dmtcp" executables::dmtcp::run:
-            "run time and time to resume of four jobs (16 minutes; runs only if named)"
-        "dmtcp-append" executables::dmtcp::run_append:
-            "the same for appends, and their lower bound (7 minutes; runs only if named)"
+            "run time and time to resume of five jobs (20 minutes; runs only if named)"
     }
     "Startup and recovery" {
         "station-startup" recovery::station::startup: "time from spawning a station to its first commit"

@@ -37,15 +37,13 @@ struct Job {
     result: &'static str,
     /// The required run time and the goal, as multiples of DMTCP's.
     limits: [f64; 2],
-    /// Whether the job also runs with the prototype in `write_checks.c`.
-    has_lower_bound: bool,
 }
 
 const MEMORY_LIMITS: [f64; 2] = [1.05, 0.8];
 /// Plurix also logs changes to files, which DMTCP does not roll back.
 const FILE_LIMITS: [f64; 2] = [1.2, 1.0];
 
-const JOBS: [Job; 4] = [
+const JOBS: [Job; 5] = [
     Job {
         name: "xz",
         description: "`xz` compresses the output of `seq`",
@@ -53,7 +51,6 @@ const JOBS: [Job; 4] = [
         sample: 600_000,
         result: "cksum out",
         limits: MEMORY_LIMITS,
-        has_lower_bound: false,
     },
     Job {
         name: "sparse",
@@ -62,7 +59,6 @@ const JOBS: [Job; 4] = [
         sample: 4000,
         result: "cat out",
         limits: MEMORY_LIMITS,
-        has_lower_bound: false,
     },
     Job {
         name: "dense",
@@ -71,7 +67,15 @@ const JOBS: [Job; 4] = [
         sample: 25,
         result: "cat out",
         limits: MEMORY_LIMITS,
-        has_lower_bound: false,
+    },
+    Job {
+        name: "append",
+        description: "Python appends and flushes lines",
+        script: r#"python3 -c "f = open('out', 'a')
+for i in range($N): print(i, file=f, flush=True)""#,
+        sample: 1_000_000,
+        result: "cksum out",
+        limits: FILE_LIMITS,
     },
     Job {
         name: "sqlite",
@@ -84,30 +88,10 @@ for i in range($N): run('insert into t values (?)', [i])""#,
         result: r#"python3 -c "import sqlite3
 print(*sqlite3.connect('db').execute('select count(*), sum(x) from t'))""#,
         limits: FILE_LIMITS,
-        has_lower_bound: false,
     },
 ];
 
-const APPEND: Job = Job {
-    name: "append",
-    description: "Python appends and flushes lines",
-    script: r#"python3 -c "f = open('out', 'a')
-for i in range($N): print(i, file=f, flush=True)""#,
-    sample: 1_000_000,
-    result: "cksum out",
-    limits: FILE_LIMITS,
-    has_lower_bound: true,
-};
-
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    compare(plan, &JOBS)
-}
-
-pub(crate) fn run_append(plan: &Plan) -> Result<Vec<Measurement>> {
-    compare(plan, &[APPEND])
-}
-
-fn compare(plan: &Plan, jobs: &[Job]) -> Result<Vec<Measurement>> {
     if Command::new("dmtcp_launch")
         .arg("--version")
         .output()
@@ -118,17 +102,15 @@ fn compare(plan: &Plan, jobs: &[Job]) -> Result<Vec<Measurement>> {
     }
     let workload = Workload::compile()?;
     workload.compile_as("probe", include_str!("probe.c"), "-Wall")?;
-    let prototype = include_str!("write_checks.c");
-    workload.compile_as("write_checks.so", prototype, "-shared -fPIC")?;
     let mut measurements = Vec::new();
-    for job in jobs {
+    for job in &JOBS {
         // The first run is discarded, because it may find neither files nor memory ready.
         Instance::new(&workload, job, job.sample / 10)?;
         let units_per_second =
             f64::from(job.sample) / Instance::new(&workload, job, job.sample)?.native;
         let lasting = |seconds| Instance::new(&workload, job, (units_per_second * seconds) as u32);
         let rounds = plan.required_pairs;
-        measurements.extend(compare_run_times(
+        measurements.push(compare_run_times(
             &lasting(plan.scale.choose(1.0, 12.0, 30.0))?,
             rounds,
         )?);
@@ -137,10 +119,8 @@ fn compare(plan: &Plan, jobs: &[Job]) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// Compares the run time under Plurix, and its lower bound if the job has one, with DMTCP's.
-fn compare_run_times(instance: &Instance<'_>, rounds: usize) -> Result<Vec<Measurement>> {
+fn compare_run_times(instance: &Instance<'_>, rounds: usize) -> Result<Measurement> {
     let (mut usages, mut dmtcp_times, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
-    let mut lower_bounds = Vec::new();
     let longest_gap = |log: &str| values_of("gap ", log).into_iter().fold(0.0, f64::max);
     for _ in 0..rounds {
         instance.reset()?;
@@ -150,9 +130,6 @@ fn compare_run_times(instance: &Instance<'_>, rounds: usize) -> Result<Vec<Measu
         usages.push(usage);
         dmtcp_times.push(time);
         gaps.push([&log, &dmtcp_log].map(|it| longest_gap(it)));
-        if instance.job.has_lower_bound {
-            lower_bounds.push((instance.run_with_prototype()?, time));
-        }
     }
     let Job { name, limits, .. } = instance.job;
     let gap_ms = |system: usize| format_number(1e3 * median(gaps.iter().map(|it| it[system])));
@@ -165,26 +142,15 @@ fn compare_run_times(instance: &Instance<'_>, rounds: usize) -> Result<Vec<Measu
     );
     let baseline = format!("DMTCP, whose longest pause is {} ms", gap_ms(1));
     let times = Vec::from_iter(usages.iter().map(|it| it.wall));
-    let (row, pairs) = (
+    let (name, rounds) = (
         format!("dmtcp-run-{name}"),
         pair_rounds(&times, &dmtcp_times),
     );
-    let mut measurements = vec![
-        Measurement::with_baseline(row, description, "s", baseline, &pairs)
+    Ok(
+        Measurement::with_baseline(name, description, "s", baseline, &rounds)
             .requirement(Target::RatioAtMost(limits[0]))
             .goal(Target::RatioAtMost(limits[1])),
-    ];
-    if !lower_bounds.is_empty() {
-        measurements.push(Measurement::with_baseline(
-            format!("dmtcp-bound-{name}"),
-            "run time of the same job with a prototype that only identifies the file and the \
-             offset of each write, and takes no checkpoints",
-            "s",
-            "DMTCP",
-            &lower_bounds,
-        ));
-    }
-    Ok(measurements)
+    )
 }
 
 fn compare_resumes(instance: &Instance<'_>, rounds: usize) -> Result<Measurement> {
@@ -312,15 +278,6 @@ impl<'a> Instance<'a> {
             self.job.name
         );
         Ok(())
-    }
-
-    /// Returns the run time in seconds with the prototype in `write_checks.c`.
-    fn run_with_prototype(&self) -> Result<f64> {
-        self.reset()?;
-        let mut command = self.command("env", &["LD_PRELOAD=../write_checks.so"]);
-        let (usage, _) = Usage::measure(&mut command)?;
-        self.check()?;
-        Ok(usage.wall)
     }
 
     fn start_dmtcp(&self) -> Result<(Coordinator, Child)> {

@@ -54,11 +54,10 @@ impl Workload {
     }
 
     /// Compiles `source` to the program `name` in the workload's directory.
-    fn compile_as(&self, name: &str, source: &str, flags: &str) -> Result<()> {
+    fn compile_as(&self, name: &str, source: &str, flag: &str) -> Result<()> {
         fs::write(self.directory.path().join("source.c"), source)?;
         let mut compiler = Command::new("cc");
-        compiler.args(["-O2", "-pthread", "-o", name, "source.c"]);
-        compiler.args(flags.split_whitespace());
+        compiler.args(["-O2", "-pthread", flag, "-o", name, "source.c"]);
         let status = compiler.current_dir(&self.directory).status();
         ensure!(status.context("cannot run cc")?.success(), "cc failed");
         Ok(())
