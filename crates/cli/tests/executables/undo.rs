@@ -7,7 +7,7 @@ use std::process::Command;
 
 use rustix::process::{Signal, kill_process};
 
-use super::{Outcome, RESTORED, RUN, Sandbox};
+use super::{Outcome, RESTORED, RUN, Run, Sandbox};
 use crate::common::signals::parent;
 use crate::common::{KillOnDrop, assert_succeeds, files_in, modify_file, wait_until};
 
@@ -158,6 +158,42 @@ fn bursts_and_copies_between_descriptors_are_rolled_back() {
     fs::remove_file(sandbox.0.join("endless")).unwrap();
     let outcome = run.kill_and_finish();
     outcome.assert_equals(&sandbox.native("../bursts"));
+}
+
+/// Starts `case` of `pins.c`, and lets it pass its only checkpoint.
+fn start_pinning<'a>(sandbox: &'a Sandbox, case: &str) -> Run<'a> {
+    let options = "--dir ../heap --checkpoint-interval 1h";
+    let mut run = sandbox.start(&format!("$PLURIX run {options} ../pins {case}"));
+    run.wait_for_log("point 1");
+    run.checkpoint_and_release();
+    run
+}
+
+#[test]
+fn writes_through_a_replaced_pinned_descriptor_are_rolled_back() {
+    let sandbox = Sandbox::with_program("pins.c", "");
+    let mut run = start_pinning(&sandbox, "replace");
+    run.wait_for_log("point 2");
+    assert!(!run.log().contains("nothing is pinned"));
+    let outcome = run.kill_and_finish();
+    outcome.assert_equals(&sandbox.native("../pins replace"));
+}
+
+#[test]
+fn an_append_between_writes_through_a_pinned_descriptor_is_preserved() {
+    for case in ["append", "seek"] {
+        let sandbox = Sandbox::with_program("pins.c", "");
+        let mut run = start_pinning(&sandbox, case);
+        run.wait_for_log("appending");
+        sandbox.run_freely("echo other >>log; sleep 0.1; touch ../appended");
+        run.wait_for_log("point 2");
+        assert!(!run.log().contains("nothing is pinned"));
+        run.kill_and_finish().assert_fails(0, RESTORED);
+        let check = "grep -c other log; seq 0 89999 >expected; grep -v other log | cmp - expected";
+        let outcome = sandbox.run_freely(check);
+        outcome.assert_prints("1\n");
+        outcome.assert_fails(0, "");
+    }
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn try_seccomp(events: &mut Events, pid: Pid) -> Result<()> {
         jumps: [0; 2],
         operand: libc::SECCOMP_RET_ALLOW,
     };
-    install_filter(events, pid, &[allow_all]).map_err(|error| {
+    install_filter(events, Tracee::main(pid), &[allow_all]).map_err(|error| {
         Error::Incompatible(format!(
             "{error}; use a kernel with CONFIG_SECCOMP_FILTER, and a container that allows seccomp"
         ))

@@ -30,7 +30,7 @@ use super::reserved::{DATA, HANDLER};
 use super::syscall_policy::{Logged, Observed, Translated, Treatment};
 use super::termination_signals::{after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::translation::Translation;
-use super::{Events, Host, Library, Process, ProcessTree, Tracee, seccomp, translation};
+use super::{Events, Host, Library, Process, ProcessTree, Tracee, fast_path, seccomp, translation};
 use crate::arch::{self, syscall_table};
 use crate::container::opens_fuse_context;
 use crate::error::{Context as _, Error, Result};
@@ -114,6 +114,9 @@ impl ProcessTree {
         let is_in_fast_path = (HANDLER..DATA).contains(&call.instruction);
         if is_in_fast_path {
             self.events.leave_handler(tracee.tid, ptrace::Stop::Seccomp);
+            if let Some(descriptor) = arch::handler::pin_request(&call) {
+                self.patcher().try_pin(tracee, descriptor)?;
+            }
             return Ok(());
         }
         // A call site that stops often is patched to use the fast path, starting with this call.
@@ -303,7 +306,11 @@ impl ProcessTree {
             // Warn if `SO_PEERCRED` will name the companion, which has re-created the socket.
             Observed::PeerCredentials => self.file_calls.on_peer_credentials(host, tracee, &call),
             // The tracer cannot decode 32-bit calls, so a rollback will not revert their changes.
-            Observed::ForeignAbi => self.file_calls.warn_unlogged(host, "runs 32-bit code"),
+            Observed::ForeignAbi => {
+                fast_path::unpin_all(tracee)?;
+                self.file_calls.warn_unlogged(host, "runs 32-bit code");
+            }
+            Observed::PinnedDescriptor => fast_path::unpin_all(tracee)?,
         }
         Ok(())
     }

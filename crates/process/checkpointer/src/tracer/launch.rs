@@ -343,14 +343,14 @@ fn confine_process(
 ) -> Result<()> {
     let filter = seccomp::Filter::new(process, launch, start, identity).compile();
     process.state.observed.credentials = kernel_state::Credentials::of(process.pid)?;
-    install_filter(process.events, process.pid, &filter)
+    install_filter(process.events, Tracee::main(process.pid), &filter)
 }
 
-/// Makes the stopped process `pid` install the seccomp `filter` in all its threads, by injecting
-/// the system calls for that.
+/// Makes the stopped `tracee` install the seccomp `filter` in all threads of its process, by
+/// injecting the system calls for that.
 pub(crate) fn install_filter(
     events: &mut Events,
-    pid: Pid,
+    tracee: Tracee,
     filter: &[BpfInstruction],
 ) -> Result<()> {
     let mut batch = Batch::default();
@@ -368,7 +368,7 @@ pub(crate) fn install_filter(
     let no_new_privileges = [libc::PR_SET_NO_NEW_PRIVS as u64, 1];
     batch.call(ACTION, libc::SYS_prctl, &no_new_privileges);
     batch.call(ACTION, libc::SYS_seccomp, &arguments);
-    events.run(Tracee::main(pid), &mut batch)
+    events.run(tracee, &mut batch)
 }
 
 /// Creates a stopped process that only makes system calls for the companion. It has the id

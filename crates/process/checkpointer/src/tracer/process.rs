@@ -56,6 +56,11 @@ pub(crate) struct Process {
     pub(super) may_share_files: bool,
     /// Number of stops at each call site that the [fast path](super::fast_path) could serve.
     pub(super) stops_by_site: BTreeMap<u64, u64>,
+    /// The descriptors for which the process has got a seccomp filter, so that the fast path can
+    /// pin them.
+    pub(super) watched_descriptors: Vec<i32>,
+    /// Whether the process has created another one.
+    pub(super) has_created_process: bool,
     /// Whether the job has sent SIGKILL to the process.
     pub(super) expects_kill: bool,
     /// The thread that has created the process, unless a restore has.

@@ -69,6 +69,16 @@ impl Processes {
         if pid == parent {
             return;
         }
+        if let Some(parent_state) = self.by_id.get_mut(&parent) {
+            parent_state.has_created_process = true;
+            // The two processes share their file offsets, and perhaps their descriptor table.
+            if !parent_state.watched_descriptors.is_empty() {
+                for member in [parent, pid] {
+                    // This fails only for a process that has been killed.
+                    let _ = super::fast_path::unpin_all(Tracee::main(member));
+                }
+            }
+        }
         // A second call with the same parent has nothing to correct.
         if self.by_id.get(&pid).is_some_and(|it| it.parent == parent) {
             return;

@@ -19,6 +19,7 @@ use libc::*;
 use rustix::process::{getegid, geteuid};
 
 use super::Identity;
+use super::reserved::DATA;
 use super::syscall_policy::{Action, Exemption, Mode, Policy, Rule, Test};
 use super::{HANDLER, Launch, RESERVED, Start, Target, translation};
 use crate::arch::{AUDIT_ARCH, handler, stub, syscall_table};
@@ -234,6 +235,25 @@ impl Filter {
             Test::IsFromLoader => clauses_for_caller_in(self.loader.clone()),
         }
     }
+}
+
+/// Compiles a further filter that stops the program's calls which can close, replace or reposition
+/// `descriptor`. The first filter stops all calls of another ABI.
+pub(super) fn compile_descriptor_watch(descriptor: c_int) -> Vec<BpfInstruction> {
+    let mut program = Vec::new();
+    for (number, index) in syscall_table::PINNED_DESCRIPTOR_CALLS {
+        let is_call = Comparison::equals(NUMBER, number as u32);
+        // The stub and the handler are in the page before `DATA`.
+        for is_injected in clauses_for_caller_in(RESERVED.start..DATA) {
+            let clause = [vec![is_call], is_injected].concat();
+            program.extend(compile_clause(&clause, Action::Allow));
+        }
+        let mut clause = vec![is_call];
+        clause.extend(index.map(|it| Comparison::equals(argument(it), descriptor as u32)));
+        program.extend(compile_clause(&clause, Action::Stop));
+    }
+    program.extend(compile_unconditional(Action::Allow));
+    program
 }
 
 /// The code for consecutive call numbers, up to the first number of the next segment.

@@ -58,6 +58,8 @@ pub(crate) enum Observed {
     Accept,
     /// It asks for the process at the other end of a socket.
     PeerCredentials,
+    /// It may close, replace or reposition a descriptor that the fast path has pinned.
+    PinnedDescriptor,
     /// It uses the 32-bit interface, whose calls have other numbers.
     ForeignAbi,
 }

@@ -35,6 +35,9 @@ const RETENTION: Duration = Duration::from_hours(24);
 pub(super) const RING_BYTES: u64 = 1 << 20;
 /// Maximum number of writable ranges in a grant.
 pub(crate) const RANGES_MAX: usize = (slot::WORDS - slot::RANGES) / 2;
+/// Number of writes under one grant after which their descriptor is pinned. Pinning takes about a
+/// millisecond, and lasts for many grants, but also adds a seccomp filter that cannot be removed.
+const PIN_WRITES: u64 = 20_000;
 /// The value of a lock that this process holds.
 const RECORDER: u64 = u64::MAX;
 
@@ -81,7 +84,7 @@ pub mod slot {
     /// Number of slots.
     pub const COUNT: usize = (1 << HASH_BITS) + PROBES;
     /// Size of a slot.
-    pub const WORDS: usize = 29;
+    pub const WORDS: usize = 30;
 
     /// Zero, or a value that identifies the thread that is writing. It protects the other words.
     pub const LOCK: usize = 0;
@@ -103,14 +106,17 @@ pub mod slot {
     pub const WRITTEN: usize = 8;
     /// The file's time of creation.
     pub(crate) const BIRTH: usize = 10;
+    /// Number of further writes after which a thread asks to have its descriptor pinned, which
+    /// makes the check of each write cheaper. See [`MAY_PIN`].
+    pub const PIN_COUNTDOWN: usize = 11;
     /// The size of the file before the latest append.
-    pub const HEAD_OFFSET: usize = 11;
+    pub const HEAD_OFFSET: usize = 12;
     /// Number of bytes in [`HEAD`].
-    pub const HEAD_LENGTH: usize = 12;
+    pub const HEAD_LENGTH: usize = 13;
     /// The first bytes of the latest append, up to [`RANGES`].
-    pub const HEAD: usize = 13;
+    pub const HEAD: usize = 14;
     /// The remaining words are the starts and ends of the ranges that may be written.
-    pub const RANGES: usize = 21;
+    pub const RANGES: usize = 22;
 
     /// The grant may be used.
     pub const IS_ENABLED: u64 = 1;
@@ -122,6 +128,9 @@ pub mod slot {
     pub const IS_TIMED: u64 = 8;
     /// The file is not rolled back, so it may have any size.
     pub const IS_UNTRACKED: u64 = 16;
+    /// The writes are at the end of the file, and no other process is expected to share their
+    /// offset. A thread may thus compare that offset with the size, instead of reading both.
+    pub const MAY_PIN: u64 = 32;
     /// Each write is an append. A descriptor whose offset is not the end of the file must have this
     /// flag, which is `O_APPEND`.
     pub const APPENDS: u64 = 0x400;
@@ -566,6 +575,7 @@ impl SlotGuard<'_> {
         };
         grant.set(slot::MODIFIED, modified as u64);
         grant.set(slot::HEAD_LENGTH, 0);
+        grant.set(slot::PIN_COUNTDOWN, PIN_WRITES);
         grant.clear_written();
 
         // Each range takes two words. Unused ones become empty.

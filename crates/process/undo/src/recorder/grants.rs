@@ -123,7 +123,11 @@ impl<'a> Grants<'a> {
                 .by_file
                 .insert(id, file.into());
         }
-        let flags = grant_flags(&coverage, pattern, target.file_system);
+        let mut flags = grant_flags(&coverage, pattern, target.file_system);
+        // Processes outside the job commonly write through the description of an output file.
+        if pattern != Pattern::Seek && target.output.is_none() {
+            flags |= slot::MAY_PIN;
+        }
         self.issue(target.revoked_slot.take(), &target.stat, flags, &coverage)
     }
 
@@ -148,7 +152,7 @@ impl<'a> Grants<'a> {
             return Ok(());
         }
 
-        let mut flags = slot::IS_NEW;
+        let mut flags = slot::IS_NEW | slot::MAY_PIN;
         if open_flags & O_APPEND != 0 {
             flags |= slot::APPENDS;
         }

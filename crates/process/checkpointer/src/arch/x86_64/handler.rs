@@ -10,19 +10,20 @@ use std::mem::offset_of;
 use plurix_undo::slot;
 
 use super::{Registers, SYSCALL_BYTES};
+use crate::sys::ptrace::Syscall;
 use crate::tracer::fast_path::mailbox::{self, state, word};
 use crate::tracer::fast_path::output_buffer as buffer;
 use crate::tracer::{GRANTS, HANDLER, OUTPUT, Tracee};
 
 /// Size of the code in bytes.
-pub(crate) const BYTES: usize = 3072;
+pub(crate) const BYTES: usize = 3584;
 /// Offset from which on `rax`, `rcx`, `rdi`, `rsi`, `rdx`, `r10`, `r8` and `r9` are saved, in that
 /// order, at [`FRAME`] bytes below the stack pointer. The thread's [`slot::LOCK`] value follows.
-pub(crate) const SAVED: u64 = 352;
+pub(crate) const SAVED: u64 = 368;
 pub(crate) const FRAME: u64 = 200;
 /// At the first of these offsets, and from the second on, the call has been made.
 pub(crate) const BUFFERED: u64 = DONE - 4;
-pub(crate) const DONE: u64 = 2560;
+pub(crate) const DONE: u64 = 2944;
 /// Distance below the stack pointer of the call's result, which is saved at [`DONE`]. The number of
 /// bytes to write follows it.
 pub(crate) const RESULT: u64 = FRAME + 16;
@@ -32,6 +33,11 @@ pub(crate) const LOCK: u64 = RESULT + 24;
 pub(crate) const STATE: u64 = BYTES as u64 - 1;
 /// Offset of the 32-bit id of the process, which saves a system call. It is zero if it is unknown.
 pub(crate) const PID: u64 = BYTES as u64 - 8;
+/// Offset of the table of pinned descriptors. Each entry has three words: the descriptor or -1, and
+/// the [key](plurix_undo::FileId::key) of its file. The index is the descriptor modulo the count.
+pub(crate) const PINS: u64 = PID - PIN_COUNT * PIN_BYTES;
+pub(crate) const PIN_COUNT: u64 = 4;
+pub(crate) const PIN_BYTES: u64 = 24;
 /// Number of times that a thread yields while it waits for a lock.
 const LOCK_TRIES: u32 = 256;
 /// Number of cycles for which a thread polls the mailbox before it sleeps.
@@ -52,6 +58,13 @@ pub(crate) struct Frame {
 /// Returns whether the handler uses the shared memory and its locks for system call `number`.
 pub(crate) fn needs_shared_memory(number: i64) -> bool {
     number != libc::SYS_readlink
+}
+
+/// Returns the descriptor that the handler asks to have pinned with `call`, one of its own calls.
+/// The handler makes `pwritev` only to stop, and does so before [`DONE`] only for this request.
+pub(crate) fn pin_request(call: &Syscall) -> Option<i32> {
+    let is_request = call.number == libc::SYS_pwritev && call.instruction < HANDLER + DONE;
+    is_request.then_some(call.arguments[0] as i32)
 }
 
 /// Prepares `registers` to enter the handler, as the trampoline of the call at `site` does.
@@ -106,6 +119,11 @@ std::arch::global_asm!(
     saved = const SAVED,
     frame = const FRAME,
     pid = const PID,
+    pins = const PINS,
+    pin_count = const PIN_COUNT,
+    pin_bytes = const PIN_BYTES,
+    may_pin = const slot::MAY_PIN,
+    pin_countdown = const 8 * slot::PIN_COUNTDOWN,
     pid_bits = const slot::PID_BITS,
     result = const RESULT,
     lock = const LOCK,

@@ -1,7 +1,9 @@
 # See handler.rs. r9 is the address of the lock that the thread holds or waits for, or zero.
 
 .equ .LWRITE, 1
+.equ .LCLOSE, 3
 .equ .LLSEEK, 8
+.equ .LIOCTL, 16
 .equ .LPWRITE, 18
 .equ .LWRITEV, 20
 .equ .LSCHED_YIELD, 24
@@ -26,6 +28,7 @@
 .equ .LLINKAT, 265
 .equ .LCOPY_FILE_RANGE, 326
 .equ .LSTATX_MTIME, 0x40
+.equ .LUNKNOWN_SIZE, -1                         # in the status of a pinned descriptor
 
 # The variables, as distances below the stack pointer.
 .equ .Lnumber, {frame}
@@ -121,6 +124,24 @@
     add rdx, rax
 .endm
 
+# Examines the descriptor, and gets its time if the hint predicts that the grant needs it.
+.macro plurix_stat_as_hinted failure
+    plurix_find_hint
+    movzx r10d, byte ptr [rdx]
+    and r10d, .LSTATX_MTIME
+    plurix_stat \failure
+.endm
+
+# Sets r8 to the table entry for descriptor edi, and the zero flag if that descriptor is pinned.
+.macro plurix_find_pin
+    mov eax, edi
+    and eax, {pin_count} - 1
+    imul eax, eax, {pin_bytes}
+    lea r8, [rip + .Lpins]
+    add r8, rax
+    cmp edi, [r8]
+.endm
+
 .macro plurix_find_offset
     mov rdi, [rsp - .Ltarget]
     xor esi, esi
@@ -196,6 +217,10 @@ plurix_handler:
     cmp rax, offset \call
     je .Lsave
 .endr
+.irp call, .LCLOSE, .LLSEEK
+    cmp rax, offset \call
+    je .Lsave
+.endr
     plurix_select_posted .Lsave
     cmp rax, offset .LOPENAT
     jne 2f
@@ -230,10 +255,35 @@ plurix_handler:
     cmp rax, offset .LCOPY_FILE_RANGE
     cmove rdi, rdx
     mov [rsp - .Ltarget], rdi
-    plurix_find_hint
-    movzx r10d, byte ptr [rdx]
-    and r10d, .LSTATX_MTIME
-    plurix_stat .Lrefuse
+    plurix_find_pin
+    mov eax, [rsp - .Lnumber]
+    jne .Lunpinned
+    test edi, edi
+    js .Lrefuse
+    .irp call, .LCLOSE, .LLSEEK
+    cmp eax, offset \call
+    je .Lrefuse
+    .endr
+    cmp eax, offset .LWRITE
+    je 2f
+    cmp eax, offset .LWRITEV
+    jne .Lunpinned
+
+    # See pin.rs. The table has the file, and its size is checked once the grant is locked.
+2:  mov rax, [r8 + 8]
+    mov [rsp - .Lstatus + {stx_ino}], rax
+    mov rax, [r8 + 16]
+    mov [rsp - .Lstatus + {stx_dev}], rax
+    mov word ptr [rsp - .Lstatus + {stx_mode}], 0x8000  # S_IFREG
+    mov qword ptr [rsp - .Lstatus + {stx_size}], .LUNKNOWN_SIZE
+    jmp .Lidentified
+.Lunpinned:
+    .irp call, .LCLOSE, .LLSEEK
+    cmp eax, offset \call
+    je .Lexecute
+    .endr
+    plurix_stat_as_hinted .Lrefuse
+.Lidentified:
     cmp dword ptr [rsp - .Lnumber], .LCOPY_FILE_RANGE
     je .Lcopy
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
@@ -403,8 +453,36 @@ plurix_handler:
     je 2f
     mov [rdx], al
 
+    # Ask the companion to pin a descriptor that writes often.
+2:  test byte ptr [r9 + {flags}], {may_pin}
+    jz 2f
+    dec qword ptr [r9 + {pin_countdown}]
+    jnz 2f
+    mov rdi, [rsp - .Ltarget]
+    mov eax, .LPWRITEV
+    syscall
+    ud2
+
+    # The job's own writes keep the size in the grant and the offset of a pinned descriptor at the
+    # end of the file. A change of the size by another process separates that end from the offset.
+2:  cmp qword ptr [rsp - .Lstatus + {stx_size}], .LUNKNOWN_SIZE
+    jne 3f
+    cmp qword ptr [r9 + {modified}], 0
+    jne 2f
+    mov rdi, [rsp - .Ltarget]
+    mov esi, 0x541b                             # FIONREAD: the size minus the offset
+    lea rdx, [rsp - .Lstart]
+    mov eax, .LIOCTL
+    syscall
+    or eax, [rsp - .Lstart]
+    jnz 2f
+    mov r8, [r9 + {size}]
+    mov [rsp - .Lstatus + {stx_size}], r8
+    jmp .Lfind_range
+2:  plurix_stat_as_hinted .Lrefuse
+
     # Check that no other process has changed the file. Another thread may have, before the lock.
-2:  test byte ptr [r9 + {flags}], {is_untracked}
+3:  test byte ptr [r9 + {flags}], {is_untracked}
     jnz .Lcheck_call
     xor r8d, r8d
 .Lcheck_version:
@@ -591,7 +669,9 @@ plurix_handler:
     syscall
     ud2
 
-.org plurix_handler + {pid}, 0xcc
+.org plurix_handler + {pins}, 0xcc
+.Lpins:
+    .org plurix_handler + {pid}, 0xff
 .Lpid:
     .long 0
     .org plurix_handler + {bytes} - 2, 0xcc

@@ -31,6 +31,16 @@ pub(crate) fn policy(number: c_long) -> &'static Policy {
     BY_NUMBER.get(index).copied().unwrap_or(&Policy::REFUSED)
 }
 
+/// The calls that end the pinning of a descriptor, each with the index of the argument that names
+/// the descriptor. A call without an index can affect any descriptor.
+pub(crate) const PINNED_DESCRIPTOR_CALLS: [(c_long, Option<u32>); 5] = [
+    (SYS_close, Some(0)),
+    (SYS_lseek, Some(0)),
+    (SYS_dup2, Some(1)),
+    (SYS_dup3, Some(1)),
+    (SYS_close_range, None),
+];
+
 /// The policies, indexed by the numbers of their calls.
 pub(crate) static BY_NUMBER: LazyLock<Vec<&Policy>> = LazyLock::new(|| {
     let mut policies = Vec::new();
@@ -122,7 +132,7 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_statfs, SYS_getxattr], Policy::PASSES.paths(PATH)),
     (&[SYS_execveat], Policy::PASSES.paths(PATH_AT)),
     (&[
-        SYS_read, SYS_readv, SYS_pread64, SYS_preadv, SYS_preadv2, SYS_lseek, SYS_readahead,
+        SYS_read, SYS_readv, SYS_pread64, SYS_preadv, SYS_preadv2, SYS_readahead,
         SYS_fadvise64, SYS_cachestat, SYS_fsync, SYS_fdatasync, SYS_sync, SYS_syncfs,
         SYS_sync_file_range, SYS_getcwd, SYS_fchdir, SYS_umask, SYS_fstatfs, SYS_ustat, SYS_sysfs,
         SYS_lgetxattr, SYS_fgetxattr, SYS_getxattrat, SYS_listxattr, SYS_llistxattr, SYS_flistxattr,
@@ -138,14 +148,16 @@ static TABLE: &[(&[c_long], Policy)] = &[
         .translated_when(&[translate_in(TranslatedIds, &[IsOneOf(1, FCNTL_IDS)])])),
     (&[SYS_inotify_add_watch], observed(Watch)),
     (&[SYS_eventfd2], observed(KernelState).when(&[stop_if(&[HasAnyBit(1, EFD_SEMAPHORE)])])),
+    // These stop only in a process with a filter for one of the `PINNED_DESCRIPTOR_CALLS`.
+    (&[SYS_close, SYS_lseek], observed(PinnedDescriptor).when(&[]).fast_path()),
+    (&[SYS_close_range, SYS_dup2, SYS_dup3], observed(PinnedDescriptor).when(&[])),
     (&[
-        SYS_close, SYS_close_range, SYS_dup, SYS_dup2, SYS_dup3, SYS_pipe, SYS_pipe2, SYS_eventfd,
-        SYS_memfd_create, SYS_memfd_secret, SYS_poll, SYS_ppoll, SYS_select, SYS_pselect6,
-        SYS_epoll_create, SYS_epoll_create1, SYS_epoll_ctl, SYS_epoll_wait, SYS_epoll_pwait,
-        SYS_epoll_pwait2, SYS_inotify_init, SYS_inotify_init1, SYS_inotify_rm_watch,
-        SYS_fanotify_init, SYS_fanotify_mark, SYS_userfaultfd, SYS_bpf, SYS_pidfd_getfd,
-        SYS_open_by_handle_at, SYS_open_tree, SYS_open_tree_attr, SYS_fsconfig, SYS_fsmount,
-        SYS_fspick, SYS_landlock_create_ruleset, SYS_landlock_add_rule,
+        SYS_dup, SYS_pipe, SYS_pipe2, SYS_eventfd, SYS_memfd_create, SYS_memfd_secret, SYS_poll,
+        SYS_ppoll, SYS_select, SYS_pselect6, SYS_epoll_create, SYS_epoll_create1, SYS_epoll_ctl,
+        SYS_epoll_wait, SYS_epoll_pwait, SYS_epoll_pwait2, SYS_inotify_init, SYS_inotify_init1,
+        SYS_inotify_rm_watch, SYS_fanotify_init, SYS_fanotify_mark, SYS_userfaultfd, SYS_bpf,
+        SYS_pidfd_getfd, SYS_open_by_handle_at, SYS_open_tree, SYS_open_tree_attr, SYS_fsconfig,
+        SYS_fsmount, SYS_fspick, SYS_landlock_create_ruleset, SYS_landlock_add_rule,
     ], Policy::PASSES),
     (&[SYS_fsopen], observed(FileSystemContext)),
     // These need a context from a call that is refused.

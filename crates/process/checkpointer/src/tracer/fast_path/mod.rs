@@ -5,7 +5,7 @@
 //! seccomp filter permits. The handler performs writes to pipes, sockets and devices, and the
 //! calls that the [`GrantTable`] covers. It copies relayed output to the [`output_buffer`], and
 //! posts changes to directories to the [`mailbox`]. All other calls continue at the original
-//! instruction, and stop as before.
+//! instruction, and stop as before. The most frequently written descriptors are [pinned](pin).
 //!
 //! A *grant* is an entry of that table, which permits changing one file without a stop. `HANDLER`
 //! and `GRANTS` are the addresses of the handler and of the table in each process.
@@ -21,6 +21,7 @@
 pub(crate) mod mailbox;
 pub(crate) mod output_buffer;
 mod patch;
+mod pin;
 
 use std::io::{self, Seek as _};
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use mailbox::Mailbox;
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
 pub(super) use patch::{HotSites, Patcher, disable, is_disabled, set_cached_pid};
+pub(super) use pin::unpin_all;
 
 /// The memory that the companion shares with the handlers of all processes.
 #[derive(Debug)]

@@ -263,7 +263,7 @@ impl Patcher<'_> {
 
     /// Returns whether process `pid` has its own, fully restored memory, and no obstacle such as a
     /// sandbox, which could forbid the system calls that patching makes in it.
-    fn may_patch(&mut self, pid: Pid) -> bool {
+    pub(super) fn may_patch(&mut self, pid: Pid) -> bool {
         self.processes.get(pid).vfork_child_since.is_none()
             && self.tasks.check_loaded().is_ok()
             && self.tasks.check_obstacles(pid).is_ok()
@@ -298,7 +298,7 @@ impl Patcher<'_> {
     /// being patched. Their events stay queued, and the event loop resumes them later.
     ///
     /// Returns `false` if they do not stop in time, or if a checkpoint has begun to pause the job.
-    fn try_stop_other_threads(&mut self, tracee: Tracee) -> Result<bool> {
+    pub(super) fn try_stop_other_threads(&mut self, tracee: Tracee) -> Result<bool> {
         let is_pausing_for_checkpoint = self.tasks.iter().any(|task| task.is_paused);
         if is_pausing_for_checkpoint {
             return Ok(false);
