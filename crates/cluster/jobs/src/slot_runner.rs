@@ -65,6 +65,8 @@ pub struct SlotRunner {
     exits: Receiver<WorkerExit>,
     collector: Collector,
     has_polled: bool,
+    /// When a poll has last found a worker on this station.
+    had_workers_at: Option<Instant>,
 }
 
 /// The latest time that this host was excluded from a job.
@@ -94,6 +96,7 @@ impl SlotRunner {
             exits,
             collector: Collector::default(),
             has_polled: false,
+            had_workers_at: None,
         }
     }
 
@@ -107,6 +110,9 @@ impl SlotRunner {
         if !self.has_polled {
             self.has_polled = true;
             self.retry_suspended_jobs(station)?;
+        }
+        if self.has_workers() {
+            self.had_workers_at = Some(Instant::now());
         }
         while let Ok(event) = self.exits.try_recv() {
             self.handle_exit(station, event)?;
@@ -230,7 +236,10 @@ impl SlotRunner {
     #[must_use]
     pub fn poll_interval(&self) -> Duration {
         let is_failing = self.supervisors.values().any(|worker| worker.is_failing());
-        if is_failing || !self.understaffed_since.is_empty() {
+        // A launcher stops its stations when the job ends, which they notice only between waits.
+        let is_recent = |time: Instant| time.elapsed() < IDLE_PERIOD;
+        let has_just_finished = !self.has_workers() && self.had_workers_at.is_some_and(is_recent);
+        if is_failing || has_just_finished || !self.understaffed_since.is_empty() {
             BUSY_PERIOD
         } else {
             IDLE_PERIOD
