@@ -114,6 +114,19 @@ static void spawn_blocking_child(void) {
     CHECK(exit_code_of(child) == 0 && pthread_join(thread, NULL) == 0);
 }
 
+/* Makes Plurix patch the calls with which a child opens its files or reports a failure. */
+static void use_fast_path(void) {
+    for (int i = 0; i < 100; i++) {
+        int file = open("scratch", O_WRONLY | O_CREAT, 0600);
+        CHECK(write(file, "x", 1) == 1 && close(file) == 0);
+    }
+    FILE *maps = fopen("/proc/self/maps", "r");
+    char line[4096];
+    int has_grants = 0;
+    while (fgets(line, sizeof line, maps)) has_grants |= strstr(line, "grants") != NULL;
+    CHECK(fclose(maps) == 0 && has_grants == (getenv("DISTRIBUTED") != NULL));
+}
+
 /* Runs the action whose number is the argument. Most need the file that the first creates. */
 int main(int count, char **arguments) {
     void (*actions[])(void) = {
@@ -121,6 +134,7 @@ int main(int count, char **arguments) {
         vfork_with_blocked_signals, use_shared_mappings, spawn_blocking_child,
         count_in_shared_memory,
     };
+    use_fast_path();
     pthread_t thread;
     CHECK(count == 2 && pthread_create(&thread, NULL, sleep_forever, NULL) == 0);
     while (getenv("DISTRIBUTED") && !is_distributed()) usleep(10000);

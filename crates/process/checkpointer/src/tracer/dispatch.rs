@@ -120,10 +120,7 @@ impl ProcessTree {
             return Ok(());
         }
         // A call site that stops often is patched to use the fast path, starting with this call.
-        // `home` is the coordinator of a job whose threads can be distributed.
-        let may_run_on_other_hosts = self.home.is_some();
-        let will_repeat_on_fast_path =
-            !may_run_on_other_hosts && self.patcher().patch_if_hot(tracee, &call)?;
+        let will_repeat_on_fast_path = self.patcher().patch_if_hot(tracee, &call)?;
         if will_repeat_on_fast_path {
             return Ok(());
         }

@@ -161,6 +161,8 @@ impl Home {
         tree.pause_locally(host)?;
         let vdso = inspect_process(tree, pid)?;
         check_paused_threads(tree, pid)?;
+        // Deputies close descriptors from the stub, whose calls do not stop.
+        crate::tracer::fast_path::unpin_all(Tracee::main(pid))?;
 
         let mut vdso_code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         Tracee::main(pid)

@@ -37,7 +37,7 @@ use mailbox::Mailbox;
 use output_buffer::OutputBuffer;
 pub(crate) use patch::free_page;
 pub(super) use patch::{HotSites, Patcher, disable, is_disabled, set_cached_pid};
-pub(super) use pin::unpin_all;
+pub(crate) use pin::unpin_all;
 
 /// The memory that the companion shares with the handlers of all processes.
 #[derive(Debug)]
@@ -109,7 +109,9 @@ fn leave_handler_while_stopped(
         // The thread may be in a trampoline that leads to the handler. A signal handler could not
         // unwind the stack from there, so leave that too. Trampolines make no system calls.
         let may_be_in_trampoline = registers.syscall_number() < 0;
-        if matches!(stop, Stop::Signal(_)) && may_be_in_trampoline {
+        // A single step would never get past the jump if it were moved back.
+        let is_signaled = matches!(stop, Stop::Signal(signal) if signal != SIGTRAP);
+        if is_signaled && may_be_in_trampoline {
             call_site::leave_trampoline(tracee, registers)?;
         }
         return Ok(stop);

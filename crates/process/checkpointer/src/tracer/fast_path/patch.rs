@@ -200,7 +200,8 @@ fn has_fast_path(call: &Syscall) -> bool {
     call.is_64_bit() && syscall_table::policy(call.number).has_fast_path && !only_opens
 }
 
-/// Patches the hot call sites of a job whose threads all stay on this host.
+/// Patches the hot call sites of a job. A thread that moves to another host finds a handler without
+/// shared memory there, which returns to the original instruction.
 pub(in crate::tracer) struct Patcher<'a> {
     pub(in crate::tracer) hot_sites: &'a mut HotSites,
     pub(in crate::tracer) tasks: &'a mut Tasks,

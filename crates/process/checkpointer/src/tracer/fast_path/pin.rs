@@ -35,7 +35,7 @@ fn entry_address(descriptor: u64) -> u64 {
 }
 
 /// Empties the table of pinned descriptors in the process of `tracee`.
-pub(in crate::tracer) fn unpin_all(tracee: Tracee) -> Result<()> {
+pub(crate) fn unpin_all(tracee: Tracee) -> Result<()> {
     for address in (0..handler::PIN_COUNT).map(entry_address) {
         // Reading is cheaper than writing. It fails for a process without the handler.
         if tracee.read(address).is_ok_and(|it: i64| it != UNPINNED) {
