@@ -26,6 +26,9 @@ const LEARNING_MAX: f64 = 2_000_000.0;
 const LEARNING_ONE_IN: Micros = 32;
 /// The cost of transferring a page in a slow network.
 const TRANSFER_COST: f64 = 25.0;
+/// The CPU time that a thread needs to recover from its page faults, relative to its wait for them.
+/// It returns from the kernel with cold caches, which would not happen at home.
+const FAULT_RECOVERY_SHARE: f64 = 0.25;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
 const GAIN_MAX: f64 = 5_000_000.0;
 /// The threads *thrash* while the home alone would be this many times as fast.
@@ -92,7 +95,8 @@ impl Totals {
     /// `THRASHING_SLOWDOWN` times as fast.
     fn estimate(self, elapsed: Micros, cpus: f64) -> Estimate {
         let elapsed = elapsed as f64;
-        let computing = self.computing as f64;
+        let recovering = FAULT_RECOVERY_SHARE * self.faulting as f64;
+        let computing = (self.computing as f64 - recovering).max(0.0);
         let communicating = self.communicating as f64;
 
         // The number of cores that the threads would keep busy at home, where those that wait for
@@ -343,6 +347,17 @@ mod tests {
         };
         assert!(!gathers(0, 0, 0) && !gathers(900_000, 900_000, 0));
         assert!(gathers(0, 900_000, 0) && gathers(0, 0, 10_000));
+    }
+
+    #[test]
+    fn threads_that_fault_for_half_of_their_time_are_slower_than_one_core() {
+        let totals = Totals {
+            computing: 1000,
+            communicating: 1000,
+            faulting: 1000,
+            ..Totals::default()
+        };
+        assert!(totals.estimate(1000, 1.0).gain < 0.0);
     }
 
     #[test]
