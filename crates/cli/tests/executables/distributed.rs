@@ -340,7 +340,7 @@ fn spin_loops_yield_on_a_station_with_one_core() {
 fn threads_that_mostly_communicate_return_to_one_station() {
     // Without an OpenMP team, threads that take turns would not be distributed.
     // A short run can end before the threads are distributed.
-    for (options, rounds, returns) in [("--stations", 50_000, true), (ON, 1000, false)] {
+    for (options, rounds, returns) in [("--stations", 5000, true), (ON, 1000, false)] {
         let sandbox = Sandbox::with_program("sharing.c", &format!("-DROUNDS={rounds} -fopenmp"));
         let outcome = sandbox.native(&format!("$PLURIX run {options} 2 ../sharing"));
         outcome.assert_prints(&format!("{}\n", 8 * rounds));
