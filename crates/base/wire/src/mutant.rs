@@ -283,6 +283,11 @@ mutants! {
         CopyBeforeProtect = "copy-before-protect", one in 1;
         /// A cache installs granted pages without first evicting the outdated ones.
         KeepOutdated = "keep-outdated", one in 1;
+        /// A cache omits the contents of a page from a supply, because it has leased a copy to the
+        /// receiver.
+        RelyOnLeasedCopy = "rely-on-leased-copy", one in 1;
+        /// A cache forgets a copy that was returned under a lease which has since ended.
+        AcceptEndedLease = "accept-ended-lease", one in 1;
         /// A cache gives up a page although the page is pinned.
         IgnorePin = "ignore-pin", one in 1;
         /// An owner forgets a copy instead of invalidating it.

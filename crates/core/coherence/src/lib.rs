@@ -42,7 +42,7 @@ pub use barrier::{Arrival, Barrier};
 pub use cache::{Cache, Fault, Frames, Invalidation, NodeState, OwnedPages, Ownership, PinId};
 pub use futex::{Futex, FutexCommand, FutexMessage, Futexes, Outcome, Waiter};
 use message::ByAccess;
-pub use message::{Access, Claim, MEMORY, Message, NodeId, Request, Supply};
+pub use message::{Access, Claim, Lease, MEMORY, Message, NodeId, Request, Supply};
 pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
 
 /// A point in time or a duration, in microseconds.

@@ -92,6 +92,22 @@ pub enum Message {
     Invalidated(Pages),
     /// Asks the source of the sender's copies to invalidate them, which frees their memory.
     Evict(Pages),
+    /// Allows the receiver to drop copies without an [`Invalidate`](Self::Invalidate).
+    Lease(Lease),
+    /// Reports that the sender has dropped the copies of [`Lease::pages`].
+    Returned(Lease),
+}
+
+/// The permission to drop copies upon arriving at a barrier, after which their source expects to
+/// write the pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// Distinguishes the leases of one source.
+    pub id: u64,
+    /// The pages.
+    pub pages: Pages,
+    /// The phase that begins at that barrier.
+    pub until: Phase,
 }
 
 /// A cache's need for pages.

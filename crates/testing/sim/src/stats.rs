@@ -247,6 +247,8 @@ pub enum CoveragePoint {
         PagesEvicted,
         /// A node passed a copy of a widely read page on to its child.
         CopyRelayed,
+        /// A cache returned a copy whose lease had expired.
+        CopyReturned,
         /// A cache requested write access for a read fault.
         MigratoryPredicted,
         /// A node delayed other nodes with a time slice, or delayed an invalidation.

@@ -13,7 +13,10 @@
 //! from this one, and a *source* is one that has given this cache a copy. `MEMORY` is the id of the
 //! original process's address space, which acts as a cache without threads.
 
+use plurix_wire::mutant::{self, Mutant};
+
 use super::Frames;
+use super::lease::Leases;
 use super::update_push::History;
 use crate::barrier::FAN_OUT;
 use crate::{Access, ByAccess, Contents, MEMORY, NodeId, Pages, Phase, Supply};
@@ -82,6 +85,9 @@ pub(super) struct Block {
     pub(super) holders: Vec<Holder>,
     /// The caches that list this one as a holder.
     pub(super) sources: Vec<NodePages>,
+    /// The leases of the holders, and those from the sources.
+    pub(super) granted_leases: Leases,
+    pub(super) received_leases: Leases,
     /// The pages that so many nodes read that their copies are [relayed](super::relay).
     pub(super) popular: Recent,
     /// The probable owners of the pages that are not owned, except where that is [`MEMORY`].
@@ -110,6 +116,8 @@ pub(super) struct Block {
     pub(super) contended: u64,
     /// The contended pages that were needed only for reading. Their invalidation is delayed.
     pub(super) invalidate_lazily: u64,
+    /// Whether a thread has faulted on the block between two parallel regions.
+    pub(super) is_used_by_serial_code: bool,
     /// Whether a fault has requested pages of the block, for reading and for writing.
     pub(super) has_faulted: ByAccess<bool>,
     pub(super) latest_fault: ByAccess<LatestFault>,
@@ -184,6 +192,17 @@ impl Block {
         holders.fold(0, |all, it| all | it.copies)
     }
 
+    /// Returns the pages whose contents `node` is certain to have, because of a copy from this
+    /// cache.
+    pub(super) fn certain_copies(&self, node: NodeId) -> u64 {
+        let copies = self.copies(|it| it == node);
+        let leased = copies & self.granted_leases.with(node);
+        if leased != 0 && mutant::triggers(Mutant::RelyOnLeasedCopy) {
+            return copies;
+        }
+        copies & !leased
+    }
+
     /// Returns the mask of the pages of which at least `FAN_OUT` other nodes have a copy from this
     /// cache. Further readers of such a page are redirected to a relay, so that this node does not
     /// become a bottleneck.
@@ -209,11 +228,13 @@ impl Block {
 
     /// Records that `node` lists this cache as a holder of the pages in `mask`.
     pub(super) fn add_source(&mut self, node: NodeId, mask: u64) {
+        self.received_leases.end(node, mask);
         self.replace_source(node, self.copies_received_from(|it| it == node) | mask);
     }
 
     /// Records that `node` no longer lists this cache as a holder of the pages in `mask`.
     pub(super) fn remove_source(&mut self, node: NodeId, mask: u64) {
+        self.received_leases.end(node, mask);
         self.replace_source(node, self.copies_received_from(|it| it == node) & !mask);
     }
 
@@ -232,6 +253,7 @@ impl Block {
     /// Records that `node` has received read-only copies of the pages in the mask `copies` from
     /// this cache, so that those copies are invalidated before the pages are written.
     pub(super) fn add_copies(&mut self, node: NodeId, copies: u64) {
+        self.granted_leases.end(node, copies);
         match self.holders.iter_mut().find(|it| it.node == node) {
             Some(holder) => holder.copies |= copies,
             None => self.holders.push(Holder {
@@ -244,6 +266,7 @@ impl Block {
 
     /// Records that `node` no longer has copies of the pages in `mask`.
     pub(super) fn remove_copies(&mut self, node: NodeId, mask: u64) {
+        self.granted_leases.end(node, mask);
         for holder in self.holders.iter_mut().filter(|it| it.node == node) {
             holder.copies &= !mask;
             holder.invalidating &= !mask;

@@ -112,6 +112,7 @@ impl Cache {
 
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
+        block.is_used_by_serial_code |= self.arrivals.is_serial(self.phase);
         let is_cached = block.valid & page.mask != 0;
         if fault.access == Access::Read && is_cached {
             // The page was left unmapped only so that this fault reveals its use. Map the cached
@@ -220,13 +221,17 @@ impl Cache {
     }
 
     /// Classifies the latest fault. A write is *late* unless its page has just been read, or the
-    /// phase has too many faults to observe each page. Other nodes may read the page before a late
-    /// write, so that write must not be predicted along with a read.
+    /// phase is serial or has too many faults to observe each page. Other nodes may read the page
+    /// before a late write, so that write must not be predicted along with a read.
     fn timing_of(&self, page: Pages, access: Access) -> Timing {
-        if access == Access::Write && !self.has_many_faults() && !self.markov.has_just_read(page) {
-            Timing::LateWrite
-        } else {
+        let is_prompt = access == Access::Read
+            || self.arrivals.is_serial(self.phase)
+            || self.has_many_faults()
+            || self.markov.has_just_read(page);
+        if is_prompt {
             Timing::Prompt
+        } else {
+            Timing::LateWrite
         }
     }
 
@@ -240,14 +245,18 @@ impl Cache {
 
         let was_just_lost = self.losses.was_just_lost(page, self.thrashing.useful());
         let block = self.blocks.of(page);
-        if was_just_lost {
-            block.contended |= page.mask;
-            if fault.access == Access::Read {
-                // Delay the page's next invalidation, so that the threads can read it a bit longer.
-                block.invalidate_lazily |= page.mask;
-            }
-        } else {
-            block.contended &= !page.mask;
+        block.contended &= !page.mask;
+        block.invalidate_lazily &= !page.mask;
+        if !was_just_lost {
+            return;
+        }
+        block.contended |= page.mask;
+
+        // Delay the page's next invalidation if the threads would have gone on reading it. A
+        // barrier would have ended that delay.
+        let is_lost_since_barrier = block.lost_since_barrier.get(self.barriers) & page.mask != 0;
+        if fault.access == Access::Read && is_lost_since_barrier {
+            block.invalidate_lazily |= page.mask;
         }
     }
 

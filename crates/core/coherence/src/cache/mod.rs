@@ -18,10 +18,12 @@
 mod block;
 mod block_table;
 mod contention;
+mod early_requests;
 mod eviction;
 mod fault;
 mod hold_window;
 mod lamport_clock;
+mod lease;
 mod migratory;
 mod pin;
 mod prefetch;
@@ -34,7 +36,7 @@ mod thrashing;
 mod update_push;
 mod waits;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use plurix_wire::mutant::{self, Mutant};
@@ -45,8 +47,10 @@ use crate::{
 };
 use block_table::BlockTable;
 use contention::RecentLosses;
+use early_requests::EarlyRequests;
 use hold_window::HoldWindows;
 use lamport_clock::LamportClock;
+use lease::Expiries;
 use migratory::Migratory;
 pub use pin::PinId;
 use pin::Pins;
@@ -137,15 +141,6 @@ struct Outdated {
     until: Micros,
 }
 
-/// Identifies the requests for a later phase that can be merged. Earlier phases sort first.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct EarlyKey {
-    phase: Phase,
-    block: u64,
-    requester: NodeId,
-    claim: Claim,
-}
-
 /// The cache of one node, or that of [`MEMORY`](crate::MEMORY).
 #[derive(Debug, Default)]
 pub struct Cache {
@@ -156,9 +151,7 @@ pub struct Cache {
     gained_pages: i64,
     /// The requests for owned pages, including the cache's own, in the order of their arrival.
     queue: Vec<Request>,
-    /// The requests for phases that the node has not arrived at. Those with the same phase, block,
-    /// requester and claim are merged, or a transfer would stay as fragmented as it was learned.
-    early_requests: BTreeMap<EarlyKey, Request>,
+    early_requests: EarlyRequests,
     /// The invalidations that have not been performed, each with its sender.
     invalidations: Vec<(NodeId, Request)>,
     relay: Relay,
@@ -167,6 +160,9 @@ pub struct Cache {
     pins: Pins,
     /// The pages whose invalidation is delayed, oldest first.
     outdated: Vec<Outdated>,
+    /// The pages that stay readable only until [`evict_lost`](Self::evict_lost) is called.
+    lost: Vec<Pages>,
+    expiries: Expiries,
     losses: RecentLosses,
     /// Number of calls to [`on_barrier`](Self::on_barrier).
     barriers: u64,
@@ -233,7 +229,8 @@ impl Cache {
         self.thrashing.on_barrier();
     }
 
-    /// Notes that all threads have arrived at `phase`, at the call `site`.
+    /// Notes that all threads have arrived at `phase`, at the call `site`. That is zero for the
+    /// join at the end of a parallel region.
     pub fn on_arrival(&mut self, phase: Phase, site: u64) {
         self.arrivals.push(phase, site);
         self.set_arrived(Some(phase));
@@ -244,14 +241,7 @@ impl Cache {
     /// `None` means that they do not take part in the barrier.
     pub fn set_arrived(&mut self, phase: Option<Phase>) {
         self.arrived_phase = phase;
-
-        // Queue the requests that were set aside for this phase. Without a barrier, none waits.
-        let is_due = |key: &EarlyKey| phase.is_none_or(|arrived| key.phase <= arrived);
-        while let Some(first) = self.early_requests.first_entry()
-            && is_due(first.key())
-        {
-            self.queue.push(first.remove());
-        }
+        self.queue_due_requests();
     }
 
     /// Notes that all nodes have arrived at `phase`. Call this before the threads continue.
@@ -264,6 +254,19 @@ impl Cache {
     /// Evicts the pages whose invalidation was delayed. The driver must call this before a thread
     /// learns anything from another node by other means, such as the result of a system call.
     pub fn evict_outdated<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
+        self.evict_lost(frames)?;
+        self.end_delays(frames)
+    }
+
+    /// Evicts the pages that the node has given up without a delay. The driver calls this whenever
+    /// it has sent the cache's messages.
+    pub fn evict_lost<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
+        self.lost
+            .drain(..)
+            .try_for_each(|pages| frames.evict(pages))
+    }
+
+    fn end_delays<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
         for Outdated { pages, .. } in std::mem::take(&mut self.outdated) {
             frames.evict(pages)?;
             self.note_loss(pages);
@@ -315,6 +318,12 @@ impl Cache {
             }
             // `sender` wants to free memory, and asks this cache to invalidate its copies.
             Message::Evict(pages) => self.on_evict(sender, pages),
+            Message::Lease(lease) => self.on_lease(sender, lease),
+            Message::Returned(lease) => {
+                // This has the same effect as a confirmed invalidation.
+                self.evict_outdated(frames)?;
+                self.on_returned(sender, lease);
+            }
         }
         Ok(())
     }
@@ -388,7 +397,7 @@ impl Cache {
         // Idle threads may be waiting for new data, which an outdated page would hide from them.
         let is_delay_over = self.outdated.first().is_some_and(|it| it.until <= now);
         if is_delay_over || node_state == NodeState::Idle {
-            self.evict_outdated(frames)?;
+            self.end_delays(frames)?;
         }
         let deadlines = [
             has_more_to_serve.then_some(now),

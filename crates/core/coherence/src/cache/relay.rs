@@ -235,7 +235,7 @@ impl Cache {
         let block = self.blocks.of(request.pages);
         let pages = request
             .pages
-            .with(request.pages.mask & !block.copies(|it| it == child));
+            .with(request.pages.mask & !block.certain_copies(child));
         if pages.mask != 0 {
             let supply = Supply {
                 pages,

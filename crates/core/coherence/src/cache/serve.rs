@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 use plurix_wire::mutant::{self, Mutant};
 
-use super::{Cache, EarlyKey, Frames};
-use crate::{Access, Claim, Message, Micros, NodeId, Pages, Request};
+use super::{Cache, Frames};
+use crate::{Access, Claim, Message, Micros, NodeId, Pages, Phase, Request};
 
 impl Cache {
     /// Routes a `request` of this or another cache. The part for pages that this cache owns is
@@ -36,30 +36,35 @@ impl Cache {
             return;
         }
 
-        // `arrived_phase` is `None` if the threads take no part in barriers, so nothing waits.
-        let is_for_future_phase = self
-            .arrived_phase
-            .is_some_and(|arrived| request.phase > arrived);
-        if is_for_future_phase {
-            self.set_aside_until_its_phase(for_this_cache);
-        } else {
+        if self.is_due(&for_this_cache) {
             self.queue.push(for_this_cache);
+        } else {
+            self.early_requests.insert(for_this_cache);
         }
     }
 
-    /// Stores `request` until the threads arrive at its phase. It is merged with similar requests,
-    /// so that their pages are sent in one message.
-    fn set_aside_until_its_phase(&mut self, request: Request) {
-        let key = EarlyKey {
-            phase: request.phase,
-            block: request.pages.block,
-            requester: request.requester,
-            claim: request.claim,
+    /// Returns whether this node's threads are done with the pages of `request` until its phase.
+    fn is_due(&self, request: &Request) -> bool {
+        // If the threads take no part in barriers, nothing waits.
+        let Some(arrived) = self.arrived_phase else {
+            return true;
         };
-        self.early_requests
-            .entry(key)
-            .and_modify(|similar| similar.pages.mask |= request.pages.mask)
-            .or_insert(request);
+
+        // The pages for the next parallel region leave at the join, unless the serial code before
+        // that region may need them. They then cross those that the other nodes push at the join.
+        let is_unused_until_then = request.phase == arrived + 1
+            && self.arrivals.is_serial(arrived)
+            && !self.blocks.by_number[&request.pages.block].is_used_by_serial_code;
+        request.phase <= arrived || is_unused_until_then
+    }
+
+    /// Queues the requests that were set aside, and are due since the node's latest arrival.
+    pub(super) fn queue_due_requests(&mut self) {
+        let last_candidate = self.arrived_phase.map_or(Phase::MAX, |arrived| arrived + 1);
+        let mut early_requests = std::mem::take(&mut self.early_requests);
+        let due = early_requests.take_due(last_candidate, |it| self.is_due(it));
+        self.early_requests = early_requests;
+        self.queue.extend(due);
     }
 
     /// Forwards the part of `request` for pages that this cache does not own to their probable
@@ -109,9 +114,9 @@ impl Cache {
         needed_by_threads | pinned
     }
 
-    /// Handles the queued work for other caches and for this one, in three steps: relays copies to
-    /// this node's children in the tree of nodes, performs the received invalidations, and serves
-    /// the requests for owned pages.
+    /// Handles the queued work for other caches and for this one, in four steps: returns the copies
+    /// whose leases have expired, relays copies to this node's children in the tree of nodes,
+    /// performs the received invalidations, and serves the requests for owned pages.
     ///
     /// Sends about `send_budget` bytes of pages at most. Returns whether a further call could do
     /// more.
@@ -121,6 +126,7 @@ impl Cache {
         now: Micros,
         mut send_budget: usize,
     ) -> Result<bool, F::Error> {
+        self.return_expired_copies(frames, now)?;
         let mut can_relay_more = self.relay_copies(frames, &mut send_budget)?;
         let invalidations = std::mem::take(&mut self.invalidations);
         if !invalidations.is_empty() {
@@ -257,6 +263,8 @@ impl Cache {
 
         if is_own {
             // The pages are already here, so only map them and wake the threads that wait for them.
+            self.early_requests
+                .cancel(self.id, ready.pages, ready.claim.into());
             self.map_and_wake(frames, ready.pages, ready.claim.into(), now)?;
         } else {
             // Send copies of the pages, or their ownership.
@@ -313,10 +321,11 @@ impl Cache {
         request.pages.with(due & !still_shared)
     }
 
-    /// Returns whether `request` was made in advance for a phase at whose barrier this node has
-    /// arrived, while slower nodes may still be in the phase before it.
+    /// Returns whether `request` was made in advance for a phase that is due on this node, while
+    /// slower nodes may still be in an earlier phase.
     fn is_ahead_of_barrier(&self, request: Request) -> bool {
-        request.phase > self.phase && self.arrived_phase == Some(request.phase)
+        let is_waiting = |arrived| self.phase < arrived && arrived <= request.phase;
+        self.arrived_phase.is_some_and(is_waiting)
     }
 
     /// Sends an invalidation for the pages of `request` to each node that holds a copy from this

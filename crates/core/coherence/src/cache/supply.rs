@@ -86,7 +86,7 @@ impl Cache {
         let granted_optional = self.grantable_optional(request, now);
         let offered = request.pages.with(request.pages.mask | granted_optional);
         let unneeded = self.unneeded_here(frames, offered);
-        let lacking = !block.copies(|node| node == request.requester);
+        let lacking = !block.certain_copies(request.requester);
         match request.claim {
             // A reader gets copies of the offered pages that do not move, unless it has them.
             Claim::Read => Answer {
@@ -156,6 +156,7 @@ impl Cache {
 
         // The threads have lost write access. Request it for when they will probably need it again.
         self.on_loss(request.with(protected.was_writable), Access::Write);
+        self.grant_leases(request.requester, pages);
         Ok(size)
     }
 
@@ -217,6 +218,8 @@ impl Cache {
             Grant::Copies => None,
             Grant::Ownership { modified } => Some(modified),
         };
+        self.early_requests
+            .cancel(request.requester, request.pages, access);
         let supply = Supply {
             pages: request.pages,
             access,
@@ -237,8 +240,11 @@ impl Cache {
         request: Request,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let used = request.pages.mask & self.blocks.of(request.pages).mapped(Access::Read);
-        self.invalidate_locally(frames, request.pages, now)?;
+        // A leased copy may have been returned already.
+        let block = self.blocks.of(request.pages);
+        let valid = request.pages.with(request.pages.mask & block.valid);
+        let used = valid.mask & block.mapped(Access::Read);
+        self.invalidate_locally(frames, valid, now)?;
         self.on_loss(request.with(used), Access::Read);
         Ok(())
     }
@@ -274,7 +280,16 @@ impl Cache {
                 until: now + INVALIDATION_DELAY,
             });
         }
-        frames.evict(pages.with(mapped & !delayed))
+        let undelayed = pages.with(mapped & !delayed);
+        if self.invalidation == Invalidation::Immediate {
+            return frames.evict(undelayed);
+        }
+
+        // Freeing a frame takes as long as sending a message, so the other node is answered first.
+        if undelayed.mask != 0 {
+            self.lost.push(undelayed);
+        }
+        Ok(())
     }
 
     /// Records that the threads have lost `access` to the pages of another cache's request `cause`,

@@ -25,6 +25,8 @@ use crate::{Access, ByAccess, Phase};
 
 /// Number of recent barriers whose call sites identify a position in the program.
 const CONTEXT: usize = 4;
+/// The call site that marks the join at the end of a parallel region.
+const JOIN_SITE: u64 = 0;
 /// Maximum number of rules per block.
 const RULES_MAX: usize = 64;
 /// The early uses of a rule that check it, and the interval between later checks.
@@ -47,12 +49,22 @@ impl Arrivals {
         self.0.push_back((phase, sites));
     }
 
+    /// Returns whether `phase` has begun with a join, after which only the primary thread runs.
+    pub(super) fn is_serial(&self, phase: Phase) -> bool {
+        let mut arrivals = self.0.iter();
+        arrivals.any(|(arrived, sites)| *arrived == phase && sites[0] == JOIN_SITE)
+    }
+
     /// Identifies the position in the program at which `phase` begins, or returns `None` if the
     /// threads have not arrived there. A phase without a recorded arrival is identified by its
-    /// distance to the next recorded one.
+    /// distance to the next recorded one. Pages can leave for the phase after a join before its
+    /// fork, so the join identifies that phase until then.
     pub(super) fn position(&self, phase: Phase) -> Option<u64> {
-        let (arrived, sites) = self.0.iter().find(|(arrived, _)| *arrived >= phase)?;
-        Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((arrived - phase, sites)))
+        let next = self.0.iter().find(|(arrived, _)| *arrived >= phase);
+        let is_join_before = |it: &&(Phase, _)| it.0 + 1 == phase && self.is_serial(it.0);
+        let (arrived, sites) = next.or(self.0.back().filter(is_join_before))?;
+        let distance = arrived.wrapping_sub(phase);
+        Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((distance, sites)))
     }
 }
 
@@ -216,7 +228,7 @@ impl History {
     /// whereas `unreadable` keeps all pages that have lost read access.
     fn record_loss(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) {
         match self.losses.last_mut() {
-            Some(last) if last.phase == phase => {
+            Some(last) if (last.phase, last.position) == (phase, position) => {
                 last.unused.read |= lost.read;
                 last.unused.write |= lost.write;
                 last.unreadable |= lost.read;
@@ -249,12 +261,15 @@ impl History {
             && has_lost_read_access
             && self.predicts_read(page, position, distance);
 
-        // Pages are pushed only at barriers, which is too late for a use in the phase of the loss.
-        let is_in_later_phase = distance > 0;
-
         self.set_used(page, access);
+
+        // Pages are pushed only at barriers, which is too late for a use in the phase of the loss.
+        // The page may be lost again in that phase, so a rule for that loss remains.
+        if distance == 0 {
+            return;
+        }
         self.remove_from_rules(page, access, position);
-        if is_in_later_phase && !is_late_after_predicted_read {
+        if !is_late_after_predicted_read {
             self.add_to_rule(page, access, position, distance, phase);
         }
     }
@@ -334,6 +349,13 @@ impl History {
     fn predicted_without_check(&self, access: Access) -> u64 {
         let matching = self.predictions.iter().filter(|it| it.access == access);
         matching.fold(0, |all, it| all | (it.mask & !it.checked))
+    }
+
+    /// Iterates over the phases for which writes are predicted, each with the mask of the pages.
+    pub(super) fn predicted_writes(&self) -> impl Iterator<Item = (Phase, u64)> {
+        let predictions = self.predictions.iter();
+        let writes = predictions.filter(|it| it.access == Access::Write);
+        writes.map(|it| (it.phase, it.mask))
     }
 
     /// Removes the pages in `mask` from the predictions that `access` satisfies. Write access also

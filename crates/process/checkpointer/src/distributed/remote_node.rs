@@ -157,7 +157,7 @@ impl Remote<'_> {
 
         // Threads that have passed a barrier resume only now, so that they do not delay the
         // messages that other nodes are waiting for.
-        self.node.resume_released()?;
+        self.node.on_flushed()?;
 
         // If the flush has ended a congestion, the node can supply more pages immediately.
         let has_larger_budget = send_budget(self.mesh.connections()) > budget;

@@ -1,6 +1,6 @@
 //! Drives the caches in the same way as `distributed/node` in `plurix-checkpointer`.
 
-use plurix_coherence::Message::{self as PageMessage, Invalidated, Request, Supply};
+use plurix_coherence::Message::{self as PageMessage, Invalidated, Request, Returned, Supply};
 use plurix_coherence::{
     Access, Arrival, Barrier, Cache, Claim, Fault, Futex, FutexCommand, Futexes, Invalidation,
     MEMORY, Micros, NodeId, NodeState, Pages, Phase, ThreadId,
@@ -57,6 +57,7 @@ impl World {
         let due = &mut self.machine.hosts[node].due;
         *due = deadline.into_iter().chain(futex_deadline).chain(*due).min();
         self.send_home(id, None);
+        self.nodes[node].cache.evict_lost(&mut self.machine)?;
         self.complete_barrier(id, &threads)?;
         let it = &mut self.nodes[node];
         let is_done = it.is_stopping && !it.futexes.is_busy();
@@ -174,7 +175,8 @@ impl World {
         };
         let (cache, machine) = (&mut self.nodes[node].cache, &mut self.machine);
         // The threads learn something new, but not before their outdated pages are gone.
-        machine.is_learning = matches!(message, Supply(_) | Invalidated(_));
+        machine.is_learning = matches!(message, Supply(_) | Invalidated(_) | Returned(_));
+        machine.cover(CoveragePoint::CopyReturned, matches!(message, Returned(_)));
         let now = machine.now;
         cache.receive(machine, sender, message, now)?;
         machine.learn();
@@ -210,13 +212,13 @@ impl World {
             let is_skipped = |it: &Operation| matches!(it, Operation::Synchronize(1));
             let has_joins = !machine.threads[1].program.iter().any(is_skipped);
             *arrived = phase;
-            let arrival = if has_joins && phase % 2 == 1 {
-                Arrival::Join
+            let (arrival, site) = if has_joins && phase % 2 == 1 {
+                (Arrival::Join, 0)
             } else {
-                Arrival::Barrier
+                (Arrival::Barrier, 1 + phase % 4)
             };
             barrier.arrive(phase, arrival);
-            cache.on_arrival(phase, phase % 4);
+            cache.on_arrival(phase, site);
         }
         if barrier.released() > *released {
             *released = barrier.released();

@@ -233,7 +233,7 @@ impl Home {
 
         // Threads that have passed a barrier resume only now, so that they do not delay the
         // messages that other nodes are waiting for.
-        self.with_home_node(Node::resume_released)?;
+        self.with_home_node(Node::on_flushed)?;
 
         // A congestion holds back pages and the snapshot's orders. If the flush has ended it, they
         // can be sent immediately.

@@ -297,9 +297,11 @@ impl Node {
         self.id != HOME_NODE && runs_serial_code(&self.shadow, &self.threads)
     }
 
-    /// Resumes the threads that a barrier has released. Call this after the node's messages have
-    /// been sent, because other nodes wait for those.
-    pub(in crate::distributed) fn resume_released(&mut self) -> Result<()> {
+    /// Frees the pages that the node has given up, and resumes the threads that a barrier has
+    /// released. Call this after the node's messages have been sent, because other nodes wait for
+    /// those.
+    pub(in crate::distributed) fn on_flushed(&mut self) -> Result<()> {
+        self.cache.evict_lost(&mut self.shadow)?;
         if self.barrier.has_released_threads() {
             self.update_recorded_phase()?;
         }

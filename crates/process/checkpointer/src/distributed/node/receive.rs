@@ -201,7 +201,7 @@ impl Node {
     fn clear(&mut self, events: &mut Events, round: u64) -> Result<()> {
         // Threads that a barrier has released count as running, but are still stopped. Resume them,
         // so that they can be interrupted like the others.
-        self.resume_released()?;
+        self.on_flushed()?;
         self.threads.discard_all(events)?;
         self.shadow.clear()?;
 
