@@ -328,11 +328,13 @@ fn handlers_run_on_the_stations_of_their_threads() {
     outcome.assert_prints("handled\n");
 }
 
+/// Restricts a command to the last of the shell's CPUs.
+const ONE_CORE: &str = "taskset -c $(taskset -cp $$ | sed 's/.*[ ,-]//')";
+
 #[test]
 fn spin_loops_yield_on_a_station_with_one_core() {
     let sandbox = Sandbox::with_program("spinning.c", "");
-    let pin = "taskset -c $(taskset -cp $$ | sed 's/.*[ ,-]//')";
-    let outcome = sandbox.native(&format!("{pin} $PLURIX run --stations 2 ../spinning"));
+    let outcome = sandbox.native(&format!("{ONE_CORE} $PLURIX run --stations 2 ../spinning"));
     outcome.assert_prints("changed\n");
 }
 
@@ -346,6 +348,15 @@ fn threads_that_mostly_communicate_return_to_one_station() {
         outcome.assert_prints(&format!("{}\n", 8 * rounds));
         outcome.assert_logs("one station is faster", returns);
     }
+}
+
+#[test]
+fn threads_that_only_wait_at_barriers_return_to_one_station() {
+    // Every sample finds such a thread with the same registers, as in a spin loop.
+    let sandbox = Sandbox::with_program("sharing.c", "-DIDLE_ROUNDS=200000 -fopenmp");
+    let outcome = sandbox.native(&format!("{ONE_CORE} $PLURIX run --stations 2 ../sharing"));
+    outcome.assert_prints("800\n");
+    outcome.assert_logs("one station is faster", true);
 }
 
 #[test]

@@ -7,6 +7,9 @@
 #ifndef ROUNDS
 #define ROUNDS 100
 #endif
+#ifndef IDLE_ROUNDS
+#define IDLE_ROUNDS ROUNDS
+#endif
 #define PAGE __attribute__((aligned(4096)))
 
 /* The arrays are large, so that a fault on one does not prefetch the other. */
@@ -18,7 +21,7 @@ static volatile long *early, *late;
 static void *work(void *argument) {
     long id = (long)argument;
     /* Let the threads be distributed, so that a deputy allocates the second block. */
-    for (int round = 0; round < ROUNDS; round++) pthread_barrier_wait(&barrier);
+    for (int round = 0; round < IDLE_ROUNDS; round++) pthread_barrier_wait(&barrier);
     if (id == 1) late = calloc(1 << 20, sizeof *late); /* late */
     for (int round = 0; round < 2 * ROUNDS; round++) {
         pthread_barrier_wait(&barrier);

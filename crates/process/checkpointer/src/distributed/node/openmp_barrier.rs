@@ -261,7 +261,7 @@ pub(super) fn try_to_wait_at_barrier(
         return false;
     };
     thread.state = State::Synchronizing(seen_barriers);
-    thread.is_spinning = false;
+    thread.end_spin_loop();
     thread.stopped_at = now;
     true
 }

@@ -149,7 +149,7 @@ impl Node {
         thread.registers = registers;
         thread.stopped_at = self.statistics.current_time();
         if !is_sample {
-            thread.is_spinning = false;
+            thread.end_spin_loop();
         }
         Ok(())
     }

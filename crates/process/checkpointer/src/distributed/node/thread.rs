@@ -136,6 +136,13 @@ impl Thread {
         time.saturating_sub(since)
     }
 
+    /// Notes that the thread has stopped by itself, as for a system call, and so is in no spin loop.
+    /// A loop of such calls would otherwise have the same registers in each sample.
+    pub(super) fn end_spin_loop(&mut self) {
+        self.is_spinning = false;
+        self.unchanged_since = None;
+    }
+
     /// Returns the counter in `usage` for the time of this thread, unless it waits for a page.
     fn time_counter<'a>(&self, usage: &'a mut Usage) -> &'a mut Micros {
         match self.state {
