@@ -60,8 +60,17 @@ pub(super) struct Totals {
 pub(super) enum Verdict {
     /// Distribution pays, or its loss is still tolerable.
     RemainDistributed,
-    /// The threads should move to the home, and remain there for the duration `stay`.
-    Gather { stay: Micros },
+    /// The threads should move to the home.
+    Gather(Stay),
+}
+
+/// For how long the threads should remain at home.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Stay {
+    pub(super) duration: Micros,
+    /// The extension for each page by which the process grows meanwhile, because the next attempt
+    /// has to move that page too.
+    pub(super) per_new_page: Micros,
 }
 
 /// How one window compares with running at home.
@@ -240,8 +249,7 @@ impl Balance {
         if self.is_loss_tolerable(pages) {
             return Verdict::RemainDistributed;
         }
-        let stay = self.end_distribution(tolerance, pages);
-        Verdict::Gather { stay }
+        Verdict::Gather(self.end_distribution(tolerance, pages))
     }
 
     /// Returns whether the loss so far is within both limits: the general one, which grows with
@@ -277,7 +285,7 @@ impl Balance {
     ///
     /// The stay is a multiple of what this attempt has cost: the lost time, plus the transfer of
     /// the nodes' `pages`. `tolerance` is the loss that was acceptable.
-    fn end_distribution(&mut self, tolerance: f64, pages: u64) -> Micros {
+    fn end_distribution(&mut self, tolerance: f64, pages: u64) -> Stay {
         // The loss is the decline from the highest gain, or that of the recent thrashing. It is
         // capped, because a single long stall, as during a network outage, is not typical of the
         // program.
@@ -292,7 +300,10 @@ impl Balance {
         self.total_gain = 0.0;
         self.peak_gain = 0.0;
         self.thrashing_loss = 0.0;
-        self.stay_factor * cost_of_attempt
+        Stay {
+            duration: self.stay_factor * cost_of_attempt,
+            per_new_page: self.stay_factor * TRANSFER_COST as Micros,
+        }
     }
 }
 
@@ -312,7 +323,7 @@ mod tests {
             totals.communicating += (communicating * WINDOW as f64) as Micros;
             match balance.end_window(now, totals, cpus, pages) {
                 Verdict::RemainDistributed => None,
-                Verdict::Gather { stay } => Some(stay),
+                Verdict::Gather(stay) => Some(stay.duration),
             }
         });
         stays.collect()
@@ -343,7 +354,7 @@ mod tests {
                 pushed_pages,
             };
             let verdict = Balance::default().end_window(1_000_000, totals, 1.0, 0);
-            matches!(verdict, Verdict::Gather { .. })
+            matches!(verdict, Verdict::Gather(_))
         };
         assert!(!gathers(0, 0, 0) && !gathers(900_000, 900_000, 0));
         assert!(gathers(0, 900_000, 0) && gathers(0, 0, 10_000));

@@ -102,8 +102,8 @@ impl Home {
             self.monitor.discard_balance_window(&self.peers);
             return Ok(());
         }
-        if let Verdict::Gather { stay } = self.monitor.end_balance_window(&self.peers) {
-            self.schedule.stay_until = now() + stay;
+        if let Verdict::Gather(stay) = self.monitor.end_balance_window(&self.peers) {
+            self.schedule.begin_stay(stay);
             self.stops.request_gather();
             self.warn_that_home_is_faster(host);
         }
@@ -178,7 +178,8 @@ impl Home {
 
         // Keep the threads here for a multiple of the time that the gather has taken, and discard
         // the state of the distribution.
-        self.schedule.on_gathered(start, &self.options);
+        self.schedule
+            .on_gathered(self.memory.pid, start, &self.options);
         self.clear(tree)
     }
 

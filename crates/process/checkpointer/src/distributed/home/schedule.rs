@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use plurix_coherence::Micros;
 use plurix_sys::cgroup::available_memory;
 
+use super::distribution_payoff::Stay;
 use crate::distributed::node::{RESERVE_BYTES, measurement_period};
 use crate::distributed::openmp::Team;
 use crate::distributed::{HomeOptions, now};
@@ -59,6 +60,28 @@ struct Waiting {
     forgone_gain: Micros,
 }
 
+/// Extends the stay of a process that grows after its distribution has not paid.
+#[derive(Debug, Default)]
+struct Growth {
+    /// The gathered process, and its largest measured size in pages.
+    pid: Pid,
+    pages: u64,
+    /// See [`Stay::per_new_page`].
+    per_new_page: Micros,
+}
+
+impl Growth {
+    /// Records that process `pid` has this many `pages`, and returns the resulting extension.
+    fn extension(&mut self, pid: Pid, pages: u64) -> Micros {
+        if pid != self.pid {
+            return 0;
+        }
+        let new_pages = pages.saturating_sub(self.pages);
+        self.pages += new_pages;
+        new_pages * self.per_new_page
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     /// The earliest time at which the threads are distributed.
@@ -73,6 +96,7 @@ pub(super) struct Schedule {
     distributed_at: Micros,
     /// The duration of the stay after the latest gather.
     latest_stay: Micros,
+    growth: Growth,
 }
 
 impl Schedule {
@@ -103,7 +127,7 @@ impl Schedule {
             *thread_counts.entry(task.id.pid).or_default() += 1;
         }
         if self.is_short_of_memory {
-            let size = |pid| procfs::stat(pid).map_or(0, |stat| stat.rss * PAGE_BYTES);
+            let size = |pid| resident_pages(pid) * PAGE_BYTES;
             let largest = thread_counts.into_keys().max_by_key(|pid| size(*pid))?;
 
             // Moving a small process would not relieve the shortage.
@@ -117,8 +141,8 @@ impl Schedule {
         (count > 1).then_some(pid)
     }
 
-    /// Postpones `stay_until` if it has passed, but process `pid` has not needed more CPUs for long
-    /// enough. Returns whether it has done so.
+    /// Postpones `stay_until` if it has passed, but process `pid` has grown meanwhile, or has not
+    /// needed more CPUs for long enough. Returns whether the latter is the case.
     ///
     /// The threads move once they could have saved as much time as a failed attempt costs. There is
     /// no wait if the user has asked for distribution, or if the program needs the other hosts'
@@ -131,7 +155,12 @@ impl Schedule {
         options: &HomeOptions,
     ) -> bool {
         let is_requested = options.always_distributes || options.is_profiling;
-        if now() < self.stay_until || is_requested || self.is_short_of_memory || Team::exists(pid) {
+        if now() < self.stay_until || is_requested || self.is_short_of_memory {
+            return false;
+        }
+        let pages = resident_pages(pid);
+        self.stay_until += self.growth.extension(pid, pages);
+        if now() < self.stay_until || Team::exists(pid) {
             return false;
         }
 
@@ -140,7 +169,6 @@ impl Schedule {
         let runnable = threads.into_iter().filter(|tid| is_runnable(*tid)).count();
         let forgone_gain = self.add_sample(pid, capacity.possible_saving(runnable), period);
 
-        let pages = procfs::stat(pid).map_or(0, |stat| stat.rss);
         let must_stay = forgone_gain < ATTEMPT_COST + ATTEMPT_COST_PER_PAGE * pages;
         if must_stay {
             self.stay_until = now() + period;
@@ -173,10 +201,21 @@ impl Schedule {
     pub(super) fn on_distributed(&mut self) {
         self.distributed_at = now();
         self.waiting = None;
+        self.growth = Growth::default();
     }
 
-    /// Keeps the threads at home for a while, after a gather that has begun at `start`.
-    pub(super) fn on_gathered(&mut self, start: Micros, options: &HomeOptions) {
+    /// Keeps the threads at home after the next gather, because their distribution has not paid.
+    pub(super) fn begin_stay(&mut self, stay: Stay) {
+        self.stay_until = now() + stay.duration;
+        self.growth.per_new_page = stay.per_new_page;
+    }
+
+    /// Keeps the threads of process `pid` at home for a while, after a gather that has begun at
+    /// `start`.
+    pub(super) fn on_gathered(&mut self, pid: Pid, start: Micros, options: &HomeOptions) {
+        self.growth.pid = pid;
+        self.growth.pages = resident_pages(pid);
+
         let mut stay = STAY_MIN.max(STAY_FACTOR * (now() - start));
         let was_brief = start < self.distributed_at + USEFUL_DISTRIBUTION;
         if was_brief && !options.always_distributes {
@@ -185,6 +224,11 @@ impl Schedule {
         self.latest_stay = stay;
         self.stay_until = self.stay_until.max(now() + stay);
     }
+}
+
+/// Returns the number of pages that process `pid` has in memory, or zero if it has ended.
+fn resident_pages(pid: Pid) -> u64 {
+    procfs::stat(pid).map_or(0, |stat| stat.rss)
 }
 
 /// Returns whether thread `tid` is running, or waits for a CPU.
@@ -198,6 +242,18 @@ fn is_runnable(tid: Pid) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_new_page_of_the_gathered_process_extends_its_stay_once() {
+        let mut growth = Growth {
+            pid: 7,
+            pages: 100,
+            per_new_page: 10,
+        };
+        let sizes = [(7, 150), (7, 120), (8, 900), (7, 160)];
+        let extensions = sizes.map(|(pid, pages)| growth.extension(pid, pages));
+        assert_eq!(extensions, [500, 0, 0, 100]);
+    }
 
     #[test]
     fn only_threads_without_a_cpu_at_home_can_gain() {
