@@ -1,6 +1,7 @@
 //! Registry of all benchmarks, in the order in which the documentation lists them.
 
 mod access;
+mod applications;
 mod bank_workload;
 mod checkpoint;
 mod collections;
@@ -40,6 +41,7 @@ impl Benchmark {
     pub(crate) fn is_long(&self) -> bool {
         self.name.starts_with("team-checkpoint-slowdown")
             || self.name.starts_with("executable-scaling")
+            || self.name.starts_with("application-")
             || matches!(
                 self.name,
                 "executable-speed"
@@ -143,6 +145,32 @@ benchmarks! {
             "pause, memory and resume with 1 to 16 GiB (runs only if named)"
         "executable-scaling-processes" executables::resume::scale_processes:
             "pause, memory and resume with 10 to 1,000 processes (runs only if named)"
+    }
+    "Applications on two hosts" {
+        "application-xz" applications::catalog::xz:
+            "xz -T2 vs. native runs (runs only if named)"
+        "application-par2" applications::catalog::par2:
+            "par2 create vs. native runs (runs only if named)"
+        "application-blastp" applications::catalog::blastp:
+            "blastp vs. native runs (runs only if named)"
+        "application-hmmsearch" applications::catalog::hmmsearch:
+            "hmmsearch vs. native runs (runs only if named)"
+        "application-clustal" applications::catalog::clustal:
+            "Clustal Omega vs. native runs (runs only if named)"
+        "application-bwa" applications::catalog::bwa:
+            "bwa mem vs. native runs (runs only if named)"
+        "application-numba" applications::catalog::numba:
+            "a Numba prange loop vs. native runs (runs only if named)"
+        "application-kmeans-32" applications::catalog::kmeans_small:
+            "KMeans with 32 dimensions vs. native runs (runs only if named)"
+        "application-kmeans-384" applications::catalog::kmeans_large:
+            "KMeans with 384 dimensions vs. native runs (runs only if named)"
+        "application-gromacs" applications::catalog::gromacs:
+            "GROMACS vs. native runs (runs only if named)"
+        "application-tealeaf" applications::catalog::tealeaf:
+            "TeaLeaf vs. native runs (runs only if named)"
+        "application-sparse" applications::catalog::sparse:
+            "a sparse iteration vs. native runs (runs only if named)"
     }
     "Comparison with DMTCP" {
         "dmtcp" executables::dmtcp::run:
