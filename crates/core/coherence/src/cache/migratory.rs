@@ -8,10 +8,6 @@ use crate::{Access, Contents, Micros, PAGE_BYTES, Pages};
 
 /// Maximum time from a read fault to the write fault that belongs to it.
 const UPGRADE_DELAY: Micros = 500;
-/// Each pair of consecutive upgrades lets this many further read faults ask for write access,
-/// up to a maximum.
-const GUESSES_PER_PAIR: u64 = 4;
-const GUESSES_MAX: u64 = 16;
 
 /// What a fault lacks.
 #[derive(Debug, Clone, Copy)]
@@ -28,10 +24,6 @@ pub(super) struct Migratory {
     migratory_by_block: BTreeMap<u64, u64>,
     /// The page and the time of the latest read fault.
     last_read: Option<(Pages, Micros)>,
-    /// Number of consecutive read faults that were followed by a write.
-    upgrade_streak: u64,
-    /// Number of further read faults for which a write is assumed, whatever their page.
-    guesses_left: u64,
     /// The pages that are writable due to a prediction, by address, with their initial checksums.
     /// A checksum is `None` until the page arrives.
     predicted_writes: BTreeMap<u64, Option<u64>>,
@@ -46,18 +38,12 @@ impl Migratory {
         // A read can be upgraded only by the very next fault, so every fault consumes it.
         let last_read = self.last_read.take();
         match kind {
-            FaultKind::ReadMiss => {
-                // No write has followed the previous read, which ends the streak.
-                if last_read.is_some() {
-                    self.upgrade_streak = 0;
-                }
-                self.predict_for_read(page, now)
-            }
+            FaultKind::ReadMiss => self.predict_for_read(page, now),
             FaultKind::Upgrade => {
                 let follows_read = last_read
                     .is_some_and(|(read, time)| read == page && now < time + UPGRADE_DELAY);
                 if follows_read {
-                    self.mark_migratory(page);
+                    *self.migratory_by_block.entry(page.block).or_default() |= page.mask;
                 }
                 Access::Write
             }
@@ -65,21 +51,10 @@ impl Migratory {
         }
     }
 
-    /// Marks `page` as migratory, and extends the streak of read faults that a write has followed.
-    fn mark_migratory(&mut self, page: Pages) {
-        *self.migratory_by_block.entry(page.block).or_default() |= page.mask;
-        self.upgrade_streak += 1;
-
-        // For every two upgrades in a row, guess that a few more of the pages that are read next
-        // are migratory too.
-        let pairs = self.upgrade_streak / 2;
-        self.guesses_left = (pairs * GUESSES_PER_PAIR).min(GUESSES_MAX);
-    }
-
     /// Returns the access to request for a read fault on `page`. It is a write if a write will
     /// probably follow, which saves a second round trip.
     fn predict_for_read(&mut self, page: Pages, now: Micros) -> Access {
-        if self.is_migratory(page) || self.try_spend_guess() {
+        if self.is_migratory(page) {
             self.predicted_writes.insert(page.start(), None);
             Access::Write
         } else {
@@ -95,15 +70,6 @@ impl Migratory {
             .is_some_and(|mask| mask & page.mask != 0)
     }
 
-    /// Uses up one of the guesses that a streak of upgrades has earned, if any is left.
-    fn try_spend_guess(&mut self) -> bool {
-        if self.guesses_left == 0 {
-            return false;
-        }
-        self.guesses_left -= 1;
-        true
-    }
-
     /// Stores the checksums of the arriving pages for which a write was predicted.
     pub(super) fn record_checksums(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
@@ -117,8 +83,7 @@ impl Migratory {
     /// another one.
     ///
     /// A predicted page was made writable after a mere read fault. If its checksum is still that
-    /// from its arrival, the threads have not written it. The page then stops being migratory, and
-    /// the guesses for other pages are cancelled.
+    /// from its arrival, the threads have not written it. The page then stops being migratory.
     pub(super) fn verify_predictions(&mut self, contents: &Contents) {
         for (range, bytes) in contents.runs() {
             // Each prediction is verified only once, so remove it, whatever the result.
@@ -134,10 +99,8 @@ impl Migratory {
         }
     }
 
-    /// Stops treating `page` as migratory, and cancels the guesses for other pages.
+    /// Stops treating `page` as migratory.
     pub(super) fn forget(&mut self, page: Pages) {
-        self.upgrade_streak = 0;
-        self.guesses_left = 0;
         *self.migratory_by_block.entry(page.block).or_default() &= !page.mask;
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn par2(plan: &Plan) -> Result<Vec<Measurement>> {
         description: "`par2 create -r60`",
         probe: "par2 --version",
         prepare: "head -c ${N}M /dev/urandom >data",
-        script: "par2 create -q -B.. -r60 -t$THREADS data.par2 ../data",
+        script: "ln ../data . && par2 create -q -r60 -t$THREADS data.par2 data",
         units_per_second: 4.0,
         result: "cat data*.par2 | cksum",
         ..DEFAULTS
