@@ -197,6 +197,8 @@ impl Block {
     pub(super) fn certain_copies(&self, node: NodeId) -> u64 {
         let copies = self.copies(|it| it == node);
         let leased = copies & self.granted_leases.with(node);
+
+        // A deliberate bug that only mutation tests enable.
         if leased != 0 && mutant::triggers(Mutant::RelyOnLeasedCopy) {
             return copies;
         }

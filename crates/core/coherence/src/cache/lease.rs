@@ -7,9 +7,9 @@
 //!   holder                                  arrives at p ── Returned ──►
 //! ```
 //!
-//! A lease is a permission, and no obligation. The copy stays recorded until it is returned or
-//! invalidated, so safety does not depend on the barrier. A *holder* is a cache that has a copy,
-//! and its *source* is the cache that has supplied that copy.
+//! A lease permits the return, but does not require it. The copy stays recorded until it is
+//! returned or invalidated, so safety does not depend on the barrier. A *holder* is a cache that
+//! has a copy, and its *source* is the cache that has supplied that copy.
 //!
 //! **Invariants**
 //! 1. A source never relies on the contents of a leased copy, whose return may be in transit.
@@ -143,6 +143,8 @@ impl Cache {
         let block = self.blocks.of(lease.pages);
         // A copy that is being invalidated stays recorded until the confirmation arrives.
         let mut returned = block.granted_leases.in_force(lease) & !block.invalidating();
+
+        // A deliberate bug that only mutation tests enable.
         if returned != lease.pages.mask && mutant::triggers(Mutant::AcceptEndedLease) {
             returned = lease.pages.mask;
         }
