@@ -136,7 +136,7 @@ impl Thread {
         time.saturating_sub(since)
     }
 
-    /// Notes that the thread has stopped by itself, as for a system call, and so is in no spin loop.
+    /// Notes that the thread has stopped by itself, as for a system call, and so is not spinning.
     /// A loop of such calls would otherwise have the same registers in each sample.
     pub(super) fn end_spin_loop(&mut self) {
         self.is_spinning = false;
