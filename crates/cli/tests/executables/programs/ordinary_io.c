@@ -111,12 +111,12 @@ static void send_in_two_parts(void) {
 
 static void post_semaphore(void) { CHECK(sem_post(semaphore) == 0); }
 
-/* Creates an input file that is an hour old, and maps it. */
+/* Creates an input file that is two seconds old, whose pages are still dirty, and maps it. */
 static void map_input(void) {
     FILE *file = fopen("input", "w");
     for (long i = 0; i < WORDS; i++) fwrite(&i, sizeof i, 1, file);
     CHECK(fclose(file) == 0);
-    struct timespec old = {time(NULL) - 3600};
+    struct timespec old = {time(NULL) - 2};
     CHECK(utimensat(AT_FDCWD, "input", (struct timespec[]){old, old}, 0) == 0);
     input = mmap(NULL, WORDS * sizeof *input, PROT_READ, MAP_SHARED, open("input", O_RDONLY), 0);
     CHECK(input != MAP_FAILED);

@@ -17,6 +17,7 @@
 //! 3. After a stable file has changed, no system call returns until the threads have been gathered.
 //!    A thread that learns of a change through a lock or a message therefore reads the new bytes.
 
+use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -26,9 +27,11 @@ use crate::RangeSet;
 use crate::image::is_system_file;
 use crate::procfs::Vma;
 
-/// Minimum time since the modification of a stable file. A store through another mapping updates
-/// that time only if its page is clean, and Linux writes dirty pages back after 30 s.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// Minimum time since the modification of a stable file. A further change then gets another
+/// timestamp, even on a file system that stores only whole seconds.
+const STABLE_AFTER: Duration = Duration::from_millis(1100);
+/// The time after which a modified page is clean again. Linux writes it back after 30 s.
+const CLEAN_AFTER: Duration = Duration::from_secs(60);
 
 /// The shared mappings of one process.
 #[derive(Debug, Default)]
@@ -117,7 +120,16 @@ fn version_if_stable(vma: &Vma) -> Option<Version> {
         return None;
     }
     let version = Version::of(&vma.name).filter(|it| it.inode == vma.inode)?;
-    (version.modified.elapsed().ok()? >= STABLE_AFTER).then_some(version)
+    let age = version.modified.elapsed().ok()?;
+    if age < STABLE_AFTER {
+        return None;
+    }
+
+    // A store through another mapping updates the timestamp only if its page is clean.
+    if age < CLEAN_AFTER {
+        File::open(&vma.name).ok()?.sync_data().ok()?;
+    }
+    Some(version)
 }
 
 /// Returns whether `path` is on a file system without writeback, where stores update no timestamp.
