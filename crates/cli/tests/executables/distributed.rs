@@ -456,6 +456,22 @@ fn the_blocks_of_different_workers_get_separate_pages() {
 }
 
 #[test]
+fn each_thread_has_its_own_buffers_in_openblas() {
+    let sandbox = Sandbox::with_program("blas.c", "-ldl");
+    let libraries = sandbox.native("PATH=$PATH:/sbin ldconfig -p");
+    if !libraries.text().contains("libopenblas.so.0") {
+        return plurix_skip::skip("openblas", "the library is not installed");
+    }
+    let native = sandbox.native("../blas");
+    assert_contains(native.text(), "separate: 0");
+
+    let mut run = sandbox.start(&format!("exec {RUN} {ON} 2 ../blas"));
+    run.advance();
+    let outcome = run.kill_shadow_and_finish(1);
+    outcome.assert_prints(&native.text().replace("separate: 0", "separate: 1"));
+}
+
+#[test]
 fn a_sanitized_program_runs_and_its_leak_check_is_refused_with_advice() {
     let sandbox = Sandbox::with_program("sharing.c", "-fsanitize=address");
     for stations in ["", "--stations 2"] {

@@ -23,6 +23,22 @@ static long system_call(long number, volatile void *a, long b, long c, long d) {
 #define IMPORTED(function) #function "@PLT"
 #define THROUGH_POINTER(variable) "*" #variable "(%rip)"
 
+/* Machine code that replaces the start of a function with one argument. */
+struct __attribute__((packed)) detour {
+    uint8_t branch_target[4], move_to_rsi[2];
+    void *context;
+    uint8_t move_to_rax[2];
+    void *target;
+    uint8_t jump_to_rax[2];
+};
+
+/* Returns code that jumps to `target`, with `context` as a second argument. */
+static struct detour detour_to(void *target, void *context) {
+    return (struct detour){
+        {0xf3, 0x0f, 0x1e, 0xfa}, {0x48, 0xbe}, context, {0x48, 0xb8}, target, {0xff, 0xe0},
+    };
+}
+
 /* Returns a fast counter that advances a few times per nanosecond. */
 #define cycle_count() __builtin_ia32_rdtsc()
 

@@ -28,6 +28,9 @@ static struct {
     /* Whether an object uses the runtime in a way that a team does not support. */
     bool is_unsupported;
     bool has_known_barriers;
+    /* Whether a thread other than the primary has called the loader. It may then run the code of an
+     * object before the primary thread has seen that. */
+    _Atomic bool has_concurrent_loader;
 } objects;
 
 static bool starts_with(const char *name, const char *prefix) {
@@ -44,12 +47,23 @@ static bool contains(const struct dl_phdr_info *object, const void *address) {
 
 /* Replacements */
 
+static void note_loader_call(void) {
+    bool is_serial_code = self.is_primary && !self.task.size;
+    if (!is_serial_code && !objects.has_concurrent_loader) objects.has_concurrent_loader = true;
+}
+
+static __attribute__((used)) void before_load(void) {
+    note_loader_call();
+    leave_region();
+}
+
 static __attribute__((used)) void before_lookup(void) {
+    note_loader_call();
     if (self.is_primary && !self.task.size) redirect_imports();
 }
 
 /* A hook jumps to its target, because `dlopen` and `dlsym` depend on their caller's address. */
-HOOK(dlopen, leave_region, IMPORTED(dlopen))
+HOOK(dlopen, before_load, IMPORTED(dlopen))
 HOOK(dlsym, before_lookup, IMPORTED(dlsym))
 HOOK(pthread_exit, leave_region, IMPORTED(pthread_exit))
 
@@ -279,6 +293,22 @@ static bool find_context(void) {
     return self.context;
 }
 
+/* OpenBLAS */
+
+/* Replaces the pool of buffers in `object`, if that is OpenBLAS. No thread may have begun to use the
+ * object. It is never unloaded afterwards, because threads retain its buffers. */
+static void examine_possible_blas(const struct dl_phdr_info *object) {
+    const char *slash = strrchr(object->dlpi_name, '/');
+    if (!dlopen || !slash || !strstr(slash, "blas")) return;
+    void *handle = dlopen(object->dlpi_name, RTLD_LAZY | RTLD_NOLOAD);
+    if (!handle) return;
+    void *take = dlsym(handle, "blas_memory_alloc");
+    if (contains(object, take))
+        replace_buffer_pool(handle, take);
+    else
+        dlclose(handle);
+}
+
 /* All objects */
 
 /* A pass over the loaded objects with indexes from `first` to before `end`. */
@@ -312,9 +342,13 @@ static void redirect_objects(size_t first, size_t end) {
 
     /* `dlopen` could deadlock inside `dl_iterate_phdr`, so each object takes a pass of its own. */
     bool had_runtime = runtime.object.dlpi_phnum;
+    /* After an object has been unloaded, the pass includes objects that are in use. */
+    bool are_unused = first == objects.count && !objects.has_concurrent_loader;
     for (size_t index = first; index < end; index++) {
         struct pass pass = visit_objects((struct pass){index, index + 1});
-        if (pass.index > index) examine_possible_runtime(&pass.object);
+        if (pass.index <= index) continue;
+        examine_possible_runtime(&pass.object);
+        if (are_unused) examine_possible_blas(&pass.object);
     }
     /* An earlier object may have imports that only a new runtime defines. */
     if (!had_runtime && runtime.object.dlpi_phnum) first = 0;

@@ -1,5 +1,6 @@
 /* Replaces OpenMP's fork, join, barrier and loop scheduling, and `pthread_barrier_wait`, with
- * versions that share no pages. Also separates the heap blocks of different threads.
+ * versions that share no pages. Also separates the heap blocks and the BLAS buffers of different
+ * threads.
  *
  * The library is preloaded, and redirects the imports of the other objects instead of exporting its
  * functions. Its parts form one translation unit, in which each uses only those before it, apart
@@ -32,9 +33,13 @@
 #pragma weak pthread_barrier_init
 #pragma weak pthread_barrier_wait
 #pragma weak pthread_exit
+#pragma weak pthread_getspecific
+#pragma weak pthread_key_create
+#pragma weak pthread_setspecific
 /* musl lacks these. */
 const char *gnu_get_libc_version(void);
 #pragma weak gnu_get_libc_version
+#pragma weak dladdr1
 #pragma weak mallopt
 
 enum { PAGE_BYTES = 4096 };
@@ -47,6 +52,7 @@ enum { PAGE_BYTES = 4096 };
 #include "kmpc.h"
 #include "posix_barrier.h"
 #include "allocator.h"
+#include "blas_buffers.h"
 #include "imports.h"
 
 /* AddressSanitizer refuses to start after a preloaded library, which might replace its functions.
