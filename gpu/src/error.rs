@@ -1,9 +1,11 @@
 //! The crate's error type, and its conversion into the error of a phase.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use plurix::ErrorKind;
 use plurix::team::TeamError;
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
 
 /// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -97,9 +99,15 @@ impl Error {
     }
 }
 
-impl From<postcard::Error> for Error {
-    fn from(error: postcard::Error) -> Self {
-        Self::invalid("record in the GPU store", error)
+impl From<SerializerError<Infallible, Infallible>> for Error {
+    fn from(error: SerializerError<Infallible, Infallible>) -> Self {
+        Self::invalid("record for the GPU store", error)
+    }
+}
+
+impl From<DeserializerError<UnexpectedEnd, Infallible>> for Error {
+    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> Self {
+        Self::invalid("record in the GPU store", format!("{error:?}"))
     }
 }
 

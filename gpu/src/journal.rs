@@ -77,7 +77,7 @@ impl Journal {
                 _ => self.is_incomplete = true,
             }
         }
-        let entry = postcard::to_allocvec(operation)?;
+        let entry = postcard::to_vec(operation)?;
         let len = self.saved_len + self.unsaved.len() + entry.len() + data.len();
         self.is_incomplete |= len > self.store.journal_capacity;
         if !self.is_incomplete {

@@ -117,7 +117,8 @@ impl DeviceState {
                 Operation::Command(command) => self.submit(worker, &[command])?,
                 Operation::Write { id, offset, len } => {
                     let data = rest.split_off(..len);
-                    let data = data.ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+                    let data =
+                        data.ok_or_else(|| Error::invalid("GPU journal", "it is truncated"))?;
                     self.write(worker, id, offset, data)?;
                 }
             }

@@ -203,7 +203,7 @@ impl Partition {
         entry: &Entry,
         contents_len: usize,
     ) -> Result<Range<usize>> {
-        let entry = FORMAT.wrap(&postcard::to_allocvec(entry)?);
+        let entry = FORMAT.wrap(&postcard::to_vec(entry)?);
         let start = self.free.start;
         let (contents, end) = place_contents(start + HEADER_BYTES + entry.len(), contents_len);
         if end > self.free.end {

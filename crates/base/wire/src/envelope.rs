@@ -74,7 +74,9 @@ impl Format {
 
     /// Encodes `value` with postcard, in an envelope.
     pub fn encode(self, value: &impl Serialize) -> Result<Vec<u8>, FormatError> {
-        postcard::to_extend(value, self.wrap(&[])).map_err(|_| FormatError::Unencodable(self.name))
+        let mut bytes = self.wrap(&[]);
+        postcard::to_extend(value, &mut bytes).map_err(|_| FormatError::Unencodable(self.name))?;
+        Ok(bytes)
     }
 
     /// Decodes the result of [`encode`](Self::encode), which may be followed by padding.

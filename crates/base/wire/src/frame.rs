@@ -16,7 +16,6 @@
 //! without copying, and the receiver shares one buffer among all attachments of a frame.
 
 use bytes::{Buf, Bytes};
-use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -67,9 +66,9 @@ pub fn encode_vectored<'a, M: Message>(
 ) -> Result<Vec<BorrowedAttachment<'a>>, Error> {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
-    if let Err(error) = postcard::serialize_with_flavor(message, Append(out)) {
+    if let Err(error) = postcard::serialize_with_flavor(message, &mut *out) {
         out.truncate(start);
-        return Err(Error::Message(error));
+        return Err(Error::Unencodable(error));
     }
     let (mut borrowed, mut borrowed_bytes) = (Vec::new(), 0);
     message.attachments(|bytes| {
@@ -99,29 +98,6 @@ fn append_length(mut length: usize, out: &mut Vec<u8>) {
         length >>= 7;
     }
     out.push(length as u8);
-}
-
-/// A postcard flavor that appends to an existing buffer.
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl Flavor for Append<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
 }
 
 /// Returns the length of the first frame in `bytes`, including its header, or `None` if the header

@@ -58,71 +58,86 @@ macro_rules! number {
 number!(
     /// Position of a commit in the heap's total order, without gaps within a generation. Zero
     /// denotes the empty heap before any commit.
-    CommitNumber(u64), "c"
+    CommitNumber(u64),
+    "c"
 );
 number!(
     /// A counter that each heap rollback increments. A generation and a commit number together
     /// identify a commit permanently.
-    Generation(u32), "g"
+    Generation(u32),
+    "g"
 );
 number!(
     /// A leader's term, as in Raft. It is persisted before the leader sends any message in it.
-    Term(u64), "t"
+    Term(u64),
+    "t"
 );
 number!(
     /// Identifies one run of a station, from its join until it exits or the leader removes it.
     /// Unique for the lifetime of the cluster, because the upper 32 bits are the term that assigned
     /// it.
-    Incarnation(u64), "i",
+    Incarnation(u64),
+    "i",
     Debug = Self::fmt_by_term
 );
 number!(
     /// A station's small, stable number. After a crash, the replacement station reuses it.
-    StationId(u32), "s"
+    StationId(u32),
+    "s"
 );
 number!(
     /// Identifies a page server. The id is generated randomly with the data directory, so a server
     /// that loses its disk rejoins with a new id.
-    ServerId(u64), "server "
+    ServerId(u64),
+    "server "
 );
 number!(
     /// Identifies a failure domain: a network namespace of a running kernel. Copies of a checkpoint
     /// shard are placed on different hosts.
-    HostId(u64), "host "
+    HostId(u64),
+    "host "
 );
 number!(
     /// Sequence number of a commit request within one incarnation, starting at 1.
-    CommitSequence(u64), "#"
+    CommitSequence(u64),
+    "#"
 );
 number!(
     /// Sequence number of a batch in the leader's update stream to one session, starting at 1.
-    StreamSequence(u64), "b"
+    StreamSequence(u64),
+    "b"
 );
 number!(
     /// Identifies a checkpoint within one store, starting at 1. Its checkpoint file has the same
     /// number.
-    CheckpointId(u32), "k"
+    CheckpointId(u32),
+    "k"
 );
 number!(
     /// Index of a page in the heap: its byte offset divided by [`PAGE_BYTES`].
-    PageNumber(u32), "p"
+    PageNumber(u32),
+    "p"
 );
 
 number!(
     /// Identifies a team by the heap offset of its record, in bytes.
-    TeamId(u64), "team "
+    TeamId(u64),
+    "team "
 );
 number!(
     /// A station's index in its team, starting at 0. Rank 0 is the coordinator.
-    Rank(u16), "r"
+    Rank(u16),
+    "r"
 );
 number!(
     /// Index of the period between two consecutive barriers of a team, starting at 0.
-    Interval(u64), "v"
+    Interval(u64),
+    "v"
 );
 number!(
     /// Identifies a lock, flag or counter of a team. The application chooses the ids.
-    SyncId(u32), "y"
+    SyncId(u32),
+    "y"
 );
 
 impl Incarnation {

@@ -235,7 +235,7 @@ mod tests {
         latencies.record(3_000);
         latencies.record(1_000_000_000_000);
         for sent in [LatencyHistogram::default(), latencies] {
-            let bytes = postcard::to_allocvec(&sent).unwrap();
+            let bytes = postcard::to_vec(&sent).unwrap();
             assert_eq!(postcard::from_bytes(&bytes), Ok(sent));
         }
         let long = Packed {
@@ -243,7 +243,7 @@ mod tests {
             sum_ns: 0,
             max_ns: 0,
         };
-        let bytes = postcard::to_allocvec(&long).unwrap();
+        let bytes = postcard::to_vec(&long).unwrap();
         assert!(postcard::from_bytes::<LatencyHistogram>(&bytes).is_err());
     }
 

@@ -44,6 +44,8 @@ pub mod team_manifest;
 pub mod wal_record;
 pub mod write_set;
 
+use std::convert::Infallible;
+
 pub use byte_ranges::ByteRanges;
 pub use diff::{CacheLineDiff, Diffs, DiffsBuilder, PageDiff};
 pub use digest::{Digest, DigestFn};
@@ -75,9 +77,12 @@ pub enum Error {
         /// The format rule that was violated.
         reason: &'static str,
     },
-    /// A message could not be serialized or deserialized.
-    #[error("malformed message: {0}")]
-    Message(postcard::Error),
+    /// A message could not be deserialized.
+    #[error("malformed message: {0:?}")]
+    Message(postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
+    /// A message could not be serialized.
+    #[error("cannot encode a message: {0}")]
+    Unencodable(postcard::SerializerError<Infallible, Infallible>),
     /// A message was deserialized but failed validation.
     #[error("invalid message: {0}")]
     Invalid(&'static str),

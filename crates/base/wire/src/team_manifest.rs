@@ -192,7 +192,9 @@ pub fn subtract(ranges: &[PageRange], removed: &[PageRange]) -> Vec<PageRange> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, MAGIC.to_vec()).expect("integers and lists always serialize")
+    let mut bytes = MAGIC.to_vec();
+    postcard::to_extend(value, &mut bytes).expect("integers and lists always serialize");
+    bytes
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -167,7 +167,8 @@ impl<'a> Section<'a> {
     pub fn extents(&self) -> impl Iterator<Item = Extent<'a>> + use<'a> {
         let count = extent_count(self.encoded);
         let (headers, mut payload) = self.encoded[SECTION_HEADER..].split_at(EXTENT_HEADER * count);
-        headers.chunks_exact(EXTENT_HEADER).map(move |header| {
+        let (headers, _) = headers.as_chunks::<EXTENT_HEADER>();
+        headers.iter().map(move |header| {
             let (bytes, rest) = payload.split_at(usize::from(u16_at(header, 2)));
             payload = rest;
             Extent {
@@ -318,7 +319,8 @@ fn check_section(bytes: &[u8]) -> Result<usize, &'static str> {
         return Err("truncated section");
     }
     let (mut end, mut payload) = (0, 0);
-    for header in bytes[SECTION_HEADER..][..EXTENT_HEADER * count].chunks_exact(EXTENT_HEADER) {
+    let (headers, _) = bytes[SECTION_HEADER..].as_chunks::<EXTENT_HEADER>();
+    for header in &headers[..count] {
         let [offset, extent] = [0, 2].map(|at| usize::from(u16_at(header, at)));
         if extent == 0 {
             return Err("empty extent");

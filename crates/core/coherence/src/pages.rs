@@ -287,7 +287,9 @@ fn unpack(mut packed: &[u8], lines: &[u64], length: usize) -> Result<Bytes, plur
 fn nonzero_lines(page: &[u8]) -> u64 {
     // The first byte decides most cases without a comparison of the whole cache line.
     let is_nonzero = |line: &[u8]| line[0] != 0 || *line != ZEROS[..LINE_BYTES];
-    page.chunks_exact(LINE_BYTES)
+    let (lines, _) = page.as_chunks::<LINE_BYTES>();
+    lines
+        .iter()
         .rfold(0, |mask, line| mask << 1 | u64::from(is_nonzero(line)))
 }
 

@@ -22,8 +22,8 @@ const ALIGNMENT: usize = 4096;
 fn aligned_buffer(memory: &mut Vec<u8>) -> &mut [u8] {
     let mut random = SplitMix64::new(3);
     *memory = vec![0; CHUNK_BYTES + ALIGNMENT];
-    for word in memory.chunks_exact_mut(8) {
-        word.copy_from_slice(&random.next_u64().to_le_bytes());
+    for word in memory.as_chunks_mut().0 {
+        *word = random.next_u64().to_le_bytes();
     }
     let begin = memory.as_ptr().align_offset(ALIGNMENT);
     &mut memory[begin..begin + CHUNK_BYTES]

@@ -81,7 +81,7 @@ impl ConnectedClient {
             .tick(Time(self.origin.elapsed().as_nanos() as u64));
         self.run_commands();
         let timeout = if self.machine.is_idle() {
-            Some(CHECK_PERIOD).filter(|_| !self.stores.is_empty())
+            (!self.stores.is_empty()).then_some(CHECK_PERIOD)
         } else if self.connection.is_none() && !self.reconnect() {
             Some(self.failing_since.map_or(RETRY_MIN, retry_pause))
         } else {

@@ -41,13 +41,13 @@ pub(crate) trait Metadata: Serialize + DeserializeOwned {
     }
 
     fn to_bytes(&self) -> Vec<u8> {
-        let preamble = [
+        let mut bytes = [
             Self::MAGIC.as_bytes(),
             &Self::VERSION.to_le_bytes(),
             &[0; 4],
         ]
         .concat();
-        let mut bytes = postcard::to_extend(self, preamble).expect("metadata can be serialized");
+        postcard::to_extend(self, &mut bytes).expect("metadata can be serialized");
         bytes.resize(bytes.len().max(Self::PADDED_BYTES), 0);
         write_checksum(&mut bytes);
         bytes

@@ -80,8 +80,8 @@ pub(crate) enum StartMarker {
 
 /// Encodes the start marker of segment `index`, which follows the record stamped `last`.
 pub(crate) fn encode_start_marker(index: u64, last: Stamp) -> Vec<u8> {
-    let first_word = (START_MARKER_BYTES as u64).to_le_bytes().to_vec();
-    let mut out = postcard::to_extend(&last, first_word).expect("a stamp can be serialized");
+    let mut out = (START_MARKER_BYTES as u64).to_le_bytes().to_vec();
+    postcard::to_extend(&last, &mut out).expect("a stamp can be serialized");
     out.resize(START_MARKER_BYTES, 0);
     let crc = start_marker_checksum(index, &out);
     out[4..8].copy_from_slice(&crc.to_le_bytes());

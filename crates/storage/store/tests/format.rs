@@ -128,7 +128,7 @@ fn not_a_test_write_the_fixture() {
     let newest = restored.store.checkpoints().last().unwrap();
     assert!(newest.files.len() > 20, "{newest:?}");
     assert!(newest.compacted > 0, "{newest:?}");
-    let packed = postcard::to_allocvec(&files).unwrap();
+    let packed = postcard::to_vec(&files).unwrap();
     fs::write(fixture("zst"), zstd::encode_all(&packed[..], 19).unwrap()).unwrap();
     fs::write(fixture("txt"), describe(&restored)).unwrap();
 }

@@ -64,9 +64,9 @@ impl History {
             return;
         };
         let registers = (start..).step_by(REGISTER_BYTES as usize);
-        for (register, value) in registers.zip(bytes.chunks_exact(REGISTER_BYTES as usize)) {
+        for (register, value) in registers.zip(bytes.as_chunks().0) {
             if !attempt.writes.contains_key(&register) {
-                let value = u64::from_le_bytes(value.try_into().expect("eight bytes"));
+                let value = u64::from_le_bytes(*value);
                 transaction.reads.push((register, value));
             }
         }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use plurix_protocol::Span;
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng as _, SeedableRng};
 
 /// Identifies an independent random stream, or the first of a family of streams, by its use.
 #[derive(Debug, Clone, Copy)]

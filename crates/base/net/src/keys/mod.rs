@@ -149,6 +149,7 @@ impl fmt::Debug for Keys {
 /// Returns a crypto provider for TLS 1.3 that prefers AES-128, which is sufficient here and faster
 /// than AES-256.
 fn provider() -> CryptoProvider {
+    #[expect(deprecated, reason = "see docs/security.md")]
     let mut provider = ring::default_provider();
     let suites = &mut provider.cipher_suites;
     suites.retain(|suite| suite.tls13().is_some());

@@ -250,7 +250,7 @@ impl TeamCheckpointState {
     /// Encodes the state for storage by the leader.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("integers and maps always serialize")
+        postcard::to_vec(self).expect("integers and maps always serialize")
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

@@ -154,7 +154,7 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
     workspace.run(&line, Ending::Preemption)?;
 
     let objects = read_objects(&workspace.path("../backup"))?;
-    let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;
+    let packed = postcard::to_vec(&objects).context("cannot pack a backup")?;
     let mut bytes = Vec::new();
     GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
     Ok(bytes)

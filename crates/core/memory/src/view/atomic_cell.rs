@@ -79,7 +79,7 @@ macro_rules! float {
             <$type>::from_bits,
             |atomic: &$atomic, value: $type| {
                 let add = |bits| Some((<$type>::from_bits(bits) + value).to_bits());
-                let before = atomic.fetch_update(SeqCst, SeqCst, add);
+                let before = atomic.try_update(SeqCst, SeqCst, add);
                 <$type>::from_bits(before.unwrap_or_else(|bits| bits))
             }
         );

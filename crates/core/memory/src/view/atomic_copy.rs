@@ -54,7 +54,7 @@ impl ViewHandle {
                 bytes[in_word.clone()].copy_from_slice(new);
                 Some(u64::from_ne_bytes(bytes))
             };
-            let replaced = word.fetch_update(Release, Relaxed, replace);
+            let replaced = word.try_update(Release, Relaxed, replace);
             debug_assert!(replaced.is_ok(), "the update closure never returns None");
         }
         fence(SeqCst);

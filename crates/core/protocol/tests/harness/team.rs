@@ -286,7 +286,7 @@ impl Team {
         let latest = self.checkpoints.iter().flatten().map(|it| it.ordinal).max();
         let collected = self.stations[index].collect(checkpoint, max_pages);
         let (pages, is_last) = collected.expect("the checkpoint was not superseded");
-        self.collected[index] = Some(checkpoint).filter(|_| is_last);
+        self.collected[index] = is_last.then_some(checkpoint);
         if Some(checkpoint.ordinal) != latest || self.is_at_phase_end(0) {
             return;
         }

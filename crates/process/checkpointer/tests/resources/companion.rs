@@ -87,7 +87,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
             (("restore", count), Ok(image)) => {
                 let count = count.parse();
                 assert_eq!(count, Ok(generation), "the program has started over");
-                let saved = postcard::to_allocvec(&(Some(image), pages, &*log.entries()))?;
+                let saved = postcard::to_vec(&(Some(image), pages, &*log.entries()))?;
                 return Ok(fs::write(SAVED, saved)?);
             }
             (("checkpoint", _), Ok(_)) => replies.write_all(b".")?,

@@ -237,7 +237,7 @@ impl GrantTable {
         let is_abandoned = |it| it != RECORDER && it % (1 << slot::PID_BITS) == pid as u64;
         for grant in self.occupied() {
             let lock = grant.word(slot::LOCK);
-            let _ = lock.fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(UNLOCKED));
+            let _ = lock.try_update(Release, Relaxed, |it| is_abandoned(it).then_some(UNLOCKED));
         }
     }
 

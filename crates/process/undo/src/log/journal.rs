@@ -221,12 +221,12 @@ impl Journal {
     /// copies it to the ring buffer in shared memory, where it survives a kill of this process.
     fn append_to(&self, queue: &mut Queue, record: &Record) {
         // Continue the last batch, or start a new one if that is full.
-        let batch = queue
+        let mut batch = queue
             .batches
             .pop_if(|it| it.len() < BATCH_BYTES)
             .unwrap_or_default();
         let start = batch.len();
-        let batch = postcard::to_extend(record, batch).expect("all records can be encoded");
+        postcard::to_extend(record, &mut batch).expect("all records can be encoded");
         self.table.write_ring(queue.end, &batch[start..]);
         queue.end += (batch.len() - start) as u64;
         queue.batches.push(batch);

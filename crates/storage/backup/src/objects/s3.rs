@@ -148,8 +148,9 @@ impl Bucket {
             let etags = etags.iter().map(String::as_str);
             let complete = bucket.complete_multipart_upload(credentials, key, id, etags);
             let url = complete.sign(SIGNATURE_TTL);
+            let parts = complete.body().map_err(io::Error::other)?;
             // S3 can report an error in the body of a 200 response.
-            match read_text(self.send(Request::Post(complete.body().as_bytes()), &url)?)? {
+            match read_text(self.send(Request::Post(parts.as_bytes()), &url)?)? {
                 body if body.contains("<Error>") => Err(io::Error::other(error_message(&body))),
                 _ => Ok(()),
             }
@@ -230,6 +231,7 @@ fn http_agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
         }
         let roots = found.certs.iter().map(|root| Certificate::from_der(root));
         let roots: Vec<_> = roots.map(|root| root.to_owned()).collect();
+        #[expect(deprecated, reason = "see docs/security.md")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&roots))

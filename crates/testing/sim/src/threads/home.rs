@@ -213,7 +213,7 @@ impl World {
                 self.home.memory.replaced.retain(|it| *it != call.range());
                 let node = self.machine.threads[id].node as NodeId;
                 self.send(MEMORY, node, Message::Return(id));
-                let claim = Some(call.claim).filter(|_| !is_discard);
+                let claim = (!is_discard).then_some(call.claim);
                 return claim.map_or(Ok(()), |it| self.execute(call.address, call.pages, it));
             }
         }

@@ -52,7 +52,7 @@ impl DeterminantLog {
     /// Encodes the log as a barrier contribution.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("lists of integers always serialize")
+        postcard::to_vec(self).expect("lists of integers always serialize")
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

@@ -31,7 +31,7 @@ impl FrameRule {
             _ => return None,
         };
         let saved_frame_pointer = match row.register(X86_64::RBP) {
-            RegisterRule::Offset(offset) => Some(offset),
+            Some(RegisterRule::Offset(offset)) => Some(offset),
             // Assume that the function has left the caller's `rbp` in the register.
             _ => None,
         };

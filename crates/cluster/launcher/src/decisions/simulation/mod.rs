@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use plurix::{ServerStatus, StationStatus, StoreStatus};
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng as _, SeedableRng};
 
 use super::*;
 use crate::config::Recovery;

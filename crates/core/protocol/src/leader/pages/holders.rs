@@ -7,7 +7,7 @@ use super::{PageTable, Slot};
 use crate::state_hash::Unordered;
 
 /// The members that hold a copy of one page. Most pages have few, which need no allocation.
-pub(super) type Holders = Unordered<SmallVec<[Slot; 4]>>;
+pub(super) type Holders = Unordered<SmallVec<Slot, 4>>;
 
 impl PageTable {
     /// Returns the members that cache `page`.

@@ -81,7 +81,7 @@ impl OutputBuffer {
 
     /// Releases the lock if its value belongs to a thread that will not continue its call.
     pub(super) fn release(&self, is_abandoned: impl Fn(u64) -> bool) {
-        let _ = self.words[LOCK].fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
+        let _ = self.words[LOCK].try_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
     }
 
     /// Lets the program add records during the next [`PERIOD`].

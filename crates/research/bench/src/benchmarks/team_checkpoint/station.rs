@@ -118,7 +118,7 @@ impl Program for CheckpointStation {
         let (start_ns, cpu_time) = (monotonic_ns(), CpuTimer::start());
         let own = worker.chunk(self.pages());
         let mut words = worker.write(*region, own.start * PAGE_WORDS..own.end * PAGE_WORDS)?;
-        let pages = own.zip(words.chunks_exact_mut(PAGE_WORDS));
+        let pages = own.zip(words.as_chunks_mut::<PAGE_WORDS>().0);
         let increment = |page: &mut [u64]| page.iter_mut().for_each(|it| *it = it.wrapping_add(1));
         match self.changes {
             _ if phase == 0 => pages.for_each(|(number, page)| {
