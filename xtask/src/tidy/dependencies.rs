@@ -74,14 +74,13 @@ const ALLOWED_DEV_DEPENDENCIES: [&str; 5] = ["sim", "chaos", "net", "wire", "ski
 
 /// External crates that a pure crate may link, because they only compute and allocate
 /// (`embedded-io` contains only traits). Procedural macros run at compile time and need no entry.
-const PURE_EXTERNAL_CRATES: [&str; 12] = [
+const PURE_EXTERNAL_CRATES: [&str; 11] = [
     "bytes",
     "cfg-if",
-    "cobs",
     "crc32fast",
-    "embedded-io",
     "noraft",
     "postcard",
+    "postcard-core",
     "rustc-hash",
     "serde",
     "serde_core",

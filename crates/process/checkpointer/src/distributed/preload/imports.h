@@ -295,8 +295,8 @@ static bool find_context(void) {
 
 /* OpenBLAS */
 
-/* Replaces the pool of buffers in `object`, if that is OpenBLAS. No thread may have begun to use the
- * object. It is never unloaded afterwards, because threads retain its buffers. */
+/* Replaces the pool of buffers in `object`, if that is OpenBLAS. No thread may have begun to use
+ * the object. It is never unloaded afterwards, because threads retain its buffers. */
 static void examine_possible_blas(const struct dl_phdr_info *object) {
     const char *slash = strrchr(object->dlpi_name, '/');
     if (!dlopen || !slash || !strstr(slash, "blas")) return;
