@@ -51,7 +51,7 @@ impl Authority {
     /// If the files cannot be generated or written. No file has then been replaced, unless the disk
     /// failed.
     pub fn init(dir: &Path, days: u32, replace: bool) -> Result<Self, CredentialsError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let name = format!("plurix authority {}", random_hex::<4>()?);
         let mut params = certificate_params(&name, days, u64::MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -110,7 +110,7 @@ impl Authority {
         dir: &Path,
         replace: bool,
     ) -> Result<Certificate, CredentialsError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let mut params =
             certificate_params(&machine.name, machine.days, self.certificate.not_after)?;
         params.use_authority_key_identifier_extension = true;
@@ -232,4 +232,9 @@ impl From<rcgen::Error> for CredentialsError {
     fn from(error: rcgen::Error) -> Self {
         generation_failed(error)
     }
+}
+
+/// Generates a P-256 key. rcgen's default, P-384, would make each handshake take milliseconds.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
