@@ -5,10 +5,10 @@ use std::env::var;
 const DIRECTORY: &str = "src/distributed/preload";
 /// The directory of the header with the library's assembly code.
 const ARCH_DIRECTORY: &str = "src/arch/x86_64";
-const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fno-stack-protector -U_FORTIFY_SOURCE -o";
+const COMPILE_FLAGS: &str = "-c -O2 -fPIC -fplt -fno-stack-protector -U_FORTIFY_SOURCE -o";
 /// The library is not linked with the C library, so that it works with any version of it. Linking
 /// is a separate step, because with `-nostdlib`, `zig cc` also omits the C library's headers.
-const LINK_FLAGS: &str = "-s -shared -nostdlib -o";
+const LINK_FLAGS: &str = "-s -shared -nostdlib -Wl,-z,now -o";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed={DIRECTORY}");

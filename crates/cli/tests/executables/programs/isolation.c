@@ -2,6 +2,8 @@
  * and whether its other blocks are still packed. Also checks that blocks keep their contents. */
 #include "steps.h"
 
+#include <malloc.h>
+
 enum { WORKERS = 4, ITEMS = 10000, PAGE_BITS = 12 };
 
 static int count_pages(char **blocks, int count) {
@@ -11,8 +13,25 @@ static int count_pages(char **blocks, int count) {
     return pages;
 }
 
+/* Returns whether large buffers from the heap begin and end on pages of their own. */
+static int are_buffers_separate(void) {
+    enum { BYTES = 1000000 };
+    mallopt(M_MMAP_THRESHOLD, 4 * BYTES);
+    char *first = malloc(BYTES), *second = malloc(BYTES);
+    int are_separate = count_pages((char *[]){first + BYTES - 1, second}, 2) == 2;
+    second[BYTES - 1] = 'b';
+    CHECK((second = realloc(second, 2 * BYTES)) && second[BYTES - 1] == 'b');
+    free(first), free(second);
+    return are_separate;
+}
+
 int main(void) {
     static char *items[ITEMS], *states[WORKERS];
+#ifndef __PIE__
+    /* This changes the function's address for all objects, as Debian's Python does. */
+    void *(*volatile allocate)(size_t) = malloc;
+    free(allocate(1));
+#endif
     for (int i = 0; i < ITEMS; i++) items[i] = malloc(24);
     /* The compiler must not unroll this loop, which would create a site for each block. */
     volatile int workers = WORKERS;
@@ -35,4 +54,5 @@ int main(void) {
         usleep(100000);
     }
     printf("separate: %d, packed: %d\n", pages == WORKERS, count_pages(items, ITEMS) < ITEMS / 50);
+    printf("buffers: %d\n", are_buffers_separate());
 }

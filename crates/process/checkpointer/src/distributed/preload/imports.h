@@ -33,6 +33,9 @@ static struct {
     _Atomic bool has_concurrent_loader;
 } objects;
 
+/* The object that defines `malloc`, if that is glibc. Otherwise, it has no segments. */
+static struct dl_phdr_info allocator;
+
 static bool starts_with(const char *name, const char *prefix) {
     return strncmp(name, prefix, strlen(prefix)) == 0;
 }
@@ -69,6 +72,7 @@ HOOK(pthread_exit, leave_region, IMPORTED(pthread_exit))
 
 static const struct libc_function {
     const char *name;
+    /* The address of an allocator's function must not be taken. See `find_allocator`. */
     void *original, *replacement;
     enum { HOOKED_FUNCTION, BARRIER_FUNCTION, ALLOCATOR_FUNCTION } kind;
 } LIBC_FUNCTIONS[] = {
@@ -76,10 +80,10 @@ static const struct libc_function {
     {"dlsym", dlsym, hook_dlsym, HOOKED_FUNCTION},
     {"pthread_exit", pthread_exit, hook_pthread_exit, HOOKED_FUNCTION},
     {"pthread_barrier_wait", pthread_barrier_wait, wait_at_barrier, BARRIER_FUNCTION},
-    {"malloc", malloc, isolating_malloc, ALLOCATOR_FUNCTION},
-    {"calloc", calloc, isolating_calloc, ALLOCATOR_FUNCTION},
-    {"realloc", realloc, isolating_realloc, ALLOCATOR_FUNCTION},
-    {"free", free, isolating_free, ALLOCATOR_FUNCTION},
+    {"malloc", NULL, isolating_malloc, ALLOCATOR_FUNCTION},
+    {"calloc", NULL, isolating_calloc, ALLOCATOR_FUNCTION},
+    {"realloc", NULL, isolating_realloc, ALLOCATOR_FUNCTION},
+    {"free", NULL, isolating_free, ALLOCATOR_FUNCTION},
 };
 
 #define HOOK_ENTRY(name) {#name, hook_##name},
@@ -205,7 +209,7 @@ static bool replace(const struct importer *importer, void **address, void *repla
 static bool is_replaceable(const struct importer *importer, struct import import,
                            const struct libc_function *function) {
     if (import.type != PLT_RELOCATION && import.type != GOT_RELOCATION) return false;
-    if (!function->original) return false;
+    if (function->kind != ALLOCATOR_FUNCTION && !function->original) return false;
     if (function->kind == BARRIER_FUNCTION) return objects.has_known_barriers;
     if (function->kind == HOOKED_FUNCTION) return true;
 
@@ -213,7 +217,7 @@ static bool is_replaceable(const struct importer *importer, struct import import
     bool is_for_calls = import.type == PLT_RELOCATION || !importer->tags[DT_PLTRELSZ];
     /* An object that was loaded with `RTLD_DEEPBIND` may have an allocator of its own. */
     void *current = *import.address;
-    bool is_glibc = current == function->original || contains(importer->object, current);
+    bool is_glibc = contains(&allocator, current) || contains(importer->object, current);
     return primary_limit && is_for_calls && is_glibc;
 }
 

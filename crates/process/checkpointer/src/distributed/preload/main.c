@@ -59,13 +59,35 @@ enum { PAGE_BYTES = 4096 };
  * This is the only export, and a program's own definition takes precedence. */
 const char *__asan_default_options(void) { return "verify_asan_link_order=0"; }
 
+/* The function that this library's calls of `malloc` reach. */
+static void *called_malloc;
+
+static void note_malloc(struct importer *importer, struct import import) {
+    (void)importer;
+    if (strcmp(import.name, "malloc") == 0) called_malloc = *import.address;
+}
+
+/* Sets `called_malloc` if `object` is this library, whose imports are bound when it is loaded.
+ *
+ * The expression `malloc` can have another value: an executable that is not position-independent,
+ * such as Debian's Python, makes its own PLT entry the function's address. Taking that address here
+ * would also make the linker route the calls through that entry, which is redirected. */
+static void find_allocator(const struct dl_phdr_info *object) {
+    if (!contains(object, find_allocator)) return;
+    struct importer importer = read_headers(object);
+    visit_imports(&importer, note_malloc);
+}
+
 /* Other allocators also define glibc's internal names, such as `__libc_malloc`. */
 static void enable_isolation_for_glibc(const struct dl_phdr_info *object) {
-    if (contains(object, gnu_get_libc_version) && contains(object, malloc)) enable_isolation();
+    if (!contains(object, gnu_get_libc_version) || !contains(object, called_malloc)) return;
+    allocator = *object;
+    enable_isolation();
 }
 
 static __attribute__((constructor)) void initialize(void) {
     self.is_primary = true;
+    visit_objects((struct pass){0, SIZE_MAX, .visit = find_allocator});
     visit_objects((struct pass){0, SIZE_MAX, .visit = enable_isolation_for_glibc});
     redirect_imports();
 }
