@@ -31,7 +31,7 @@ const DIRECTORY: &str = "programs";
 pub(crate) struct Directory {
     /// The number of the most recently submitted job, or zero if there is none.
     pub(crate) last: u64,
-    /// Unused; the [catalog](crate::catalog) lists the active jobs.
+    /// Unused; the [catalog] lists the active jobs.
     pub(crate) first: u64,
 }
 
