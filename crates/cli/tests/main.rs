@@ -9,6 +9,7 @@
 mod backup_faults;
 mod backup_restore;
 mod backup_shards;
+mod c_clients;
 mod c_teams;
 mod chaos;
 mod checkpoint_command;

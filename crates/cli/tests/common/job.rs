@@ -6,9 +6,15 @@ use std::sync::OnceLock;
 
 use super::{PLURIX, Scratch, assert_succeeds};
 
-/// Builds the given targets of the workspace, and returns the directory of the results.
-fn build(targets: &[&str]) -> String {
-    // `cargo test` builds everything only if it runs all tests. After that, this compiles nothing.
+/// Returns the directory that has the C libraries and `examples/test_job`, after building them.
+pub(crate) fn artifacts() -> &'static str {
+    static DIRECTORY: OnceLock<String> = OnceLock::new();
+    DIRECTORY.get_or_init(build)
+}
+
+fn build() -> String {
+    // The example selects the same features as `cargo test`, so this compiles little.
+    let targets = ["--example", "test_job", "--lib"];
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--workspace"]).args(targets);
     // Some build scripts read these variables, and would trigger a rebuild.
@@ -26,13 +32,12 @@ fn build(targets: &[&str]) -> String {
 /// Returns the path of the executable.
 pub(crate) fn program() -> &'static str {
     static PROGRAM: OnceLock<String> = OnceLock::new();
-    PROGRAM.get_or_init(|| build(&["--example", "test_job"]) + "/examples/test_job")
+    PROGRAM.get_or_init(|| format!("{}/examples/test_job", artifacts()))
 }
 
 /// Compiles a team program in C into `dir`, and returns the path of the executable.
 pub(crate) fn compile_c_team(source: &str, dir: &Path, libraries: &[&str]) -> String {
-    // A test target selects the same features as `cargo test`, and depends on the library.
-    let library = build(&["--test", "c_clients"]) + "/deps/libplurix_capi.a";
+    let library = format!("{}/libplurix_capi.a", artifacts());
     let program = format!("{}/team", dir.display());
     let mut cc = Command::new("cc");
     cc.args(["-Wall", "-Wextra", "-Werror"]);

@@ -1,23 +1,23 @@
 //! Compiles C programs against the shared library, and runs them on a cluster.
 
-#![allow(clippy::unwrap_used, reason = "this is a test")]
-
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use plurix::Cluster;
 
+use crate::common::job::artifacts;
+
 /// Compiles `source` into `dir`, and returns a command that runs it on `cluster`. Returns `None`
 /// after reporting a skip.
 fn client(source: &str, dir: &Path, cluster: &Cluster) -> Option<Command> {
     plurix_skip::require_program("cc", &["--version"]).then_some(())?;
-    // Cargo puts the library into the directory of this test's executable.
-    let libraries = std::env::current_exe().unwrap().with_file_name("");
+    let libraries = artifacts();
     let program = dir.join("client");
     let compiled = Command::new("cc")
-        .args(["-Wall", "-Wextra", "-Werror", "-Iinclude", source, "-o"])
+        .args(["-Wall", "-Wextra", "-Werror"])
+        .args(["-I../dsm/capi/include", source, "-o"])
         .arg(&program)
-        .args([format!("-L{}", libraries.display()), "-lplurix_capi".into()])
+        .args(["-L", libraries, "-lplurix_capi"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .status();
     assert!(compiled.unwrap().success());
@@ -30,7 +30,7 @@ fn client(source: &str, dir: &Path, cluster: &Cluster) -> Option<Command> {
 #[test]
 fn concurrent_clients_lose_no_increment() {
     let (dir, cluster) = (tempfile::tempdir().unwrap(), Cluster::local(0).unwrap());
-    let Some(mut counter) = client("../../../examples/c/counter.c", dir.path(), &cluster) else {
+    let Some(mut counter) = client("../../examples/c/counter.c", dir.path(), &cluster) else {
         return;
     };
     counter.arg("200").stdout(Stdio::piped());
@@ -43,7 +43,7 @@ fn concurrent_clients_lose_no_increment() {
 #[test]
 fn errors_have_their_documented_codes() {
     let (dir, cluster) = (tempfile::tempdir().unwrap(), Cluster::local(0).unwrap());
-    if let Some(mut errors) = client("tests/errors.c", dir.path(), &cluster) {
+    if let Some(mut errors) = client("tests/data/errors.c", dir.path(), &cluster) {
         assert!(errors.status().unwrap().success());
     }
 }
