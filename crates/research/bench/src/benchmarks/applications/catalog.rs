@@ -53,7 +53,7 @@ pub(crate) fn blastp(plan: &Plan) -> Result<Vec<Measurement>> {
         prepare: "python3 inputs.py proteins 500000 | makeblastdb -dbtype prot -title db -out db
             python3 inputs.py queries $N >queries",
         script: "blastp -num_threads $THREADS -db ../db -query ../queries -outfmt 6",
-        units_per_second: 1.2,
+        units_per_second: 0.9,
         ..DEFAULTS
     };
     application.measure(plan)
@@ -97,7 +97,7 @@ pub(crate) fn bwa(plan: &Plan) -> Result<Vec<Measurement>> {
             bwa index genome
             python3 inputs.py reads $N >reads",
         script: "bwa mem -t $THREADS ../genome ../reads",
-        units_per_second: 20_000.0,
+        units_per_second: 12_000.0,
         ..DEFAULTS
     };
     application.measure(plan)
@@ -154,7 +154,7 @@ pub(crate) fn kmeans_large(plan: &Plan) -> Result<Vec<Measurement>> {
         name: "kmeans-384",
         description: "scikit-learn's `KMeans`, 100,000 points of 384 dimensions in 1,000 clusters",
         prepare: "echo 100000, 384, 1000 >shape",
-        units_per_second: 0.1,
+        units_per_second: 0.04,
         ..KMEANS
     };
     application.measure(plan)
