@@ -453,9 +453,7 @@ fn the_blocks_of_different_workers_get_separate_pages() {
     for flags in ["", "-fno-pie -no-pie"] {
         let sandbox = Sandbox::with_program("isolation.c", flags);
         let outcome = sandbox.native("../isolation; $PLURIX run --stations 2 ../isolation");
-        outcome.assert_prints(
-            "separate: 0, packed: 1\nbuffers: 0\nseparate: 1, packed: 1\nbuffers: 1\n",
-        );
+        outcome.assert_prints("separate: 0, packed: 1\nseparate: 1, packed: 1\n");
     }
 }
 

@@ -2,8 +2,6 @@
  * and whether its other blocks are still packed. Also checks that blocks keep their contents. */
 #include "steps.h"
 
-#include <malloc.h>
-
 enum { WORKERS = 4, ITEMS = 10000, PAGE_BITS = 12 };
 
 static int count_pages(char **blocks, int count) {
@@ -11,18 +9,6 @@ static int count_pages(char **blocks, int count) {
     for (int i = 1; i < count; i++)
         pages += (uintptr_t)blocks[i] >> PAGE_BITS != (uintptr_t)blocks[i - 1] >> PAGE_BITS;
     return pages;
-}
-
-/* Returns whether large buffers from the heap begin and end on pages of their own. */
-static int are_buffers_separate(void) {
-    enum { BYTES = 1000000 };
-    mallopt(M_MMAP_THRESHOLD, 4 * BYTES);
-    char *first = malloc(BYTES), *second = malloc(BYTES);
-    int are_separate = count_pages((char *[]){first + BYTES - 1, second}, 2) == 2;
-    second[BYTES - 1] = 'b';
-    CHECK((second = realloc(second, 2 * BYTES)) && second[BYTES - 1] == 'b');
-    free(first), free(second);
-    return are_separate;
 }
 
 int main(void) {
@@ -54,5 +40,4 @@ int main(void) {
         usleep(100000);
     }
     printf("separate: %d, packed: %d\n", pages == WORKERS, count_pages(items, ITEMS) < ITEMS / 50);
-    printf("buffers: %d\n", are_buffers_separate());
 }

@@ -25,11 +25,8 @@ enum {
     BURST = 64,
     /* Smaller sizes usually identify a type. */
     TYPE_BYTES_MAX = 256,
-    /* Larger blocks always get a mapping of their own. */
-    ISOLATED_BYTES_MAX = 32 << 20,
-    /* An isolated block must be cleared for `calloc`, and copied for `realloc`. For larger blocks,
-     * glibc can often avoid that. */
-    COPIED_BYTES_MAX = 100 << 10,
+    /* Larger blocks share only a small part of their pages, or get a mapping of their own. */
+    ISOLATED_BYTES_MAX = 100 << 10,
     /* glibc's bytes between two blocks. */
     HEADER_BYTES = 16,
 };
@@ -126,32 +123,25 @@ static void *isolating_malloc(size_t bytes) {
 
 static void *isolating_calloc(size_t count, size_t size) {
     size_t bytes;
-    bool is_large = __builtin_mul_overflow(count, size, &bytes) || bytes > COPIED_BYTES_MAX;
-    struct site *site = is_large ? NULL : isolating_site(bytes);
+    struct site *site = __builtin_mul_overflow(count, size, &bytes) ? NULL : isolating_site(bytes);
     if (!site) return calloc(count, size);
     void *block = isolate(site, bytes);
     return block ? memset(block, 0, bytes) : NULL;
 }
 
-/* Makes `block` an ordinary block, if it is isolated. */
-static void end_isolation(void *block) {
-    struct site *site = site_of(block);
-    if (!site) return;
-    /* The store must not be optimized away, because another block may get this address. */
-    *(volatile uint64_t *)tag_of(block) = 0;
-    site->live--;
-}
-
 static void isolating_free(void *block) {
-    end_isolation(block);
+    struct site *site = site_of(block);
+    if (site) {
+        /* The store must not be optimized away, because another block may get this address. */
+        *(volatile uint64_t *)tag_of(block) = 0;
+        site->live--;
+    }
     free(block);
 }
 
 /* glibc would free the unused part of an isolated block, which other blocks would then use. */
 static void *isolating_realloc(void *block, size_t bytes) {
     if (block && !site_of(block)) return realloc(block, bytes);
-    bool is_large = bytes > COPIED_BYTES_MAX || malloc_usable_size(block) > 2 * COPIED_BYTES_MAX;
-    if (is_large) return end_isolation(block), realloc(block, bytes);
     if (block && bytes == 0) return isolating_free(block), NULL;
     size_t old_bytes = block ? malloc_usable_size(block) : 0;
     if (block && bytes <= old_bytes - sizeof(uint64_t)) return block;
