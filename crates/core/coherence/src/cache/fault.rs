@@ -478,13 +478,14 @@ impl Cache {
         }
 
         let block = self.blocks.of(pages);
+        let pushed = pages.mask & !block.requested;
         block.requested &= !pages.mask;
 
         // A lost page that returns may stay unmapped, so that the `history` learns from a fault
         // whether it is used. `on_supply` omits such pages from its result. Marking the awaited
         // pages as used first ensures that they are mapped.
         block.history.set_used(awaited, access);
-        let mappable = block.history.on_supply(pages.mask, access);
+        let mappable = block.history.on_supply(pages.mask, pushed, access);
         block.map(frames, pages.with(mappable), access)?;
 
         for fault in ended_waits {

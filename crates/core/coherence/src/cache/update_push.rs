@@ -331,13 +331,14 @@ impl History {
     }
 
     /// Notes that the pages in `mask` have arrived with `access`, which completes the predictions
-    /// that have requested them.
+    /// that have requested them. Those in `pushed` have arrived without a request due to a fault.
     ///
     /// Returns the mask of those pages that can be mapped immediately. The others stay unmapped, so
     /// that a fault reveals whether and when the threads use them.
-    pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
-        // A lost page must fault before it counts as used, unless its prediction is trusted.
-        let trusted = mask & self.predicted_without_check(access);
+    pub(super) fn on_supply(&mut self, mask: u64, pushed: u64, access: Access) -> u64 {
+        // A lost page must fault before it counts as used, unless its prediction is trusted. That
+        // does not cover a prefetch, whose predictor forgets the pages that do not fault.
+        let trusted = pushed & self.predicted_without_check(access);
         self.set_used(trusted, access);
         self.complete_predictions(mask, access);
 
@@ -438,7 +439,7 @@ mod tests {
             let predicted = history.on_loss(0b1111, Access::Read, 7, phase);
             let mask = predicted.iter().map(|it| it.mask).sum();
             assert!(predicted.iter().all(|it| it.phase == phase + 2));
-            let faults = used & !history.on_supply(mask, Access::Read);
+            let faults = used & !history.on_supply(mask, mask, Access::Read);
             for page in [1, 2, 4, 8].into_iter().filter(|it| it & faults != 0) {
                 history.on_fault(page, Access::Read, phase + 2, Timing::Prompt);
             }
