@@ -77,7 +77,8 @@ static void replace_buffer_pool(void *handle, void *(*take)(int)) {
     void *(*allocate)(int) = dlsym(handle, "blas_memory_alloc_nolock");
     if (!give_back || !allocate || !dladdr1 || !pthread_key_create) return;
     if (!has_room_for_detour(take) || !has_room_for_detour(give_back)) return;
-    if (count == BLAS_LIBRARIES_MAX || pthread_key_create(&pools[count].key, orphan_buffers)) return;
+    if (count == BLAS_LIBRARIES_MAX) return;
+    if (pthread_key_create(&pools[count].key, orphan_buffers)) return;
     struct buffer_pool *pool = &pools[count++];
     pool->allocate = allocate;
 
