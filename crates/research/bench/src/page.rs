@@ -36,9 +36,9 @@ the [comparison with DMTCP](guide/reference/dmtcp.md).
 This page is generated from one run of `cargo xtask bench`. Add `--scale full` for more rounds and
 a larger heap, or `--profile dev` to reuse the development build, which has assertions enabled and
 is slower than the default `dist` profile. `cargo xtask bench NAME...` updates only the rows of the
-named benchmarks, which then state their own commit and processor. `plurix-bench list` shows which
-benchmarks take minutes, and run only if named. Afterward, rebuild the charts from
-[their source](guide/images/benchmarks.typ).
+named benchmarks or groups, such as `dmtcp`, which then state their own commit and processor.
+`plurix-bench list` shows which benchmarks take minutes, and run only if named. Afterward, rebuild
+the charts from [their source](guide/images/benchmarks.typ).
 
 Values and ratios are medians over the rounds, with the 10th and 90th percentiles in parentheses.
 The baseline is a limit of the machine or a competing system, measured in alternating rounds. The

@@ -21,7 +21,7 @@ pub(crate) mod team_checkpoint;
 pub(crate) mod team_vs_threads;
 mod wal;
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 
 use crate::measurement::Measurement;
 use crate::timing::Plan;
@@ -42,6 +42,7 @@ impl Benchmark {
         self.name.starts_with("team-checkpoint-slowdown")
             || self.name.starts_with("executable-scaling")
             || self.name.starts_with("application-")
+            || self.name.starts_with("dmtcp-")
             || matches!(
                 self.name,
                 "executable-speed"
@@ -49,21 +50,30 @@ impl Benchmark {
                     | "executable-jobs"
                     | "executable-resume"
                     | "executable-host-loss"
-                    | "dmtcp"
             )
     }
 }
 
-/// Returns the benchmarks called `names`, or all but the long ones if `names` is empty.
+/// Returns the benchmarks called `names`, or all but the long ones if `names` is empty. A name that
+/// no benchmark has selects those that continue it with a hyphen, as `dmtcp` does.
 pub(crate) fn select_benchmarks(names: &[String]) -> Result<Vec<&'static Benchmark>> {
     if names.is_empty() {
         return Ok(BENCHMARKS.iter().filter(|it| !it.is_long()).collect());
     }
-    let find = |name: &String| {
-        let found = BENCHMARKS.iter().find(|benchmark| benchmark.name == name);
-        found.with_context(|| format!("unknown benchmark '{name}': see `plurix-bench list`"))
-    };
-    names.iter().map(find).collect()
+    let mut selected = Vec::new();
+    for name in names {
+        let mut found = Vec::from_iter(BENCHMARKS.iter().filter(|it| it.name == name));
+        if found.is_empty() {
+            let group = format!("{name}-");
+            found.extend(BENCHMARKS.iter().filter(|it| it.name.starts_with(&group)));
+        }
+        ensure!(
+            !found.is_empty(),
+            "unknown benchmark '{name}': see `plurix-bench list`"
+        );
+        selected.append(&mut found);
+    }
+    Ok(selected)
 }
 
 /// Defines [`BENCHMARKS`] from areas with entries of the form `"name" function: "description"`.
@@ -173,8 +183,16 @@ benchmarks! {
             "a sparse iteration vs. native runs (runs only if named)"
     }
     "Comparison with DMTCP" {
-        "dmtcp" executables::dmtcp::run:
-            "run time and time to resume of five jobs (20 minutes; runs only if named)"
+        "dmtcp-xz" executables::dmtcp::xz:
+            "run time and time to resume of xz (runs only if named)"
+        "dmtcp-sparse" executables::dmtcp::sparse:
+            "run time and time to resume of a loop over 1% of 1 GiB (runs only if named)"
+        "dmtcp-dense" executables::dmtcp::dense:
+            "run time and time to resume of a loop over all of 1 GiB (runs only if named)"
+        "dmtcp-append" executables::dmtcp::append:
+            "run time and time to resume of appends in Python (runs only if named)"
+        "dmtcp-sqlite" executables::dmtcp::sqlite:
+            "run time and time to resume of SQLite (runs only if named)"
     }
     "Startup and recovery" {
         "station-startup" recovery::station::startup: "time from spawning a station to its first commit"

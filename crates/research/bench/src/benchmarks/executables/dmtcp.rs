@@ -43,32 +43,44 @@ const MEMORY_LIMITS: [f64; 2] = [1.05, 0.8];
 /// Plurix also logs changes to files, which DMTCP does not roll back.
 const FILE_LIMITS: [f64; 2] = [1.2, 1.0];
 
-const JOBS: [Job; 5] = [
-    Job {
+pub(crate) fn xz(plan: &Plan) -> Result<Vec<Measurement>> {
+    let job = Job {
         name: "xz",
         description: "`xz` compresses the output of `seq`",
         script: "seq $N | xz >out",
         sample: 600_000,
         result: "cksum out",
         limits: MEMORY_LIMITS,
-    },
-    Job {
+    };
+    compare(plan, &job)
+}
+
+pub(crate) fn sparse(plan: &Plan) -> Result<Vec<Measurement>> {
+    let job = Job {
         name: "sparse",
         description: "a loop changes 1 % of 1 GiB",
         script: "../workload 1024 1 1 $N >out 2>/dev/null",
         sample: 4000,
         result: "cat out",
         limits: MEMORY_LIMITS,
-    },
-    Job {
+    };
+    compare(plan, &job)
+}
+
+pub(crate) fn dense(plan: &Plan) -> Result<Vec<Measurement>> {
+    let job = Job {
         name: "dense",
         description: "a loop changes all of 1 GiB",
         script: "../workload 1024 100 1 $N >out 2>/dev/null",
         sample: 25,
         result: "cat out",
         limits: MEMORY_LIMITS,
-    },
-    Job {
+    };
+    compare(plan, &job)
+}
+
+pub(crate) fn append(plan: &Plan) -> Result<Vec<Measurement>> {
+    let job = Job {
         name: "append",
         description: "Python appends and flushes lines",
         script: r#"python3 -c "f = open('out', 'a')
@@ -76,8 +88,12 @@ for i in range($N): print(i, file=f, flush=True)""#,
         sample: 1_000_000,
         result: "cksum out",
         limits: FILE_LIMITS,
-    },
-    Job {
+    };
+    compare(plan, &job)
+}
+
+pub(crate) fn sqlite(plan: &Plan) -> Result<Vec<Measurement>> {
+    let job = Job {
         name: "sqlite",
         description: "SQLite transactions without syncs",
         script: r#"python3 -c "import sqlite3
@@ -88,10 +104,11 @@ for i in range($N): run('insert into t values (?)', [i])""#,
         result: r#"python3 -c "import sqlite3
 print(*sqlite3.connect('db').execute('select count(*), sum(x) from t'))""#,
         limits: FILE_LIMITS,
-    },
-];
+    };
+    compare(plan, &job)
+}
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+fn compare(plan: &Plan, job: &Job) -> Result<Vec<Measurement>> {
     if Command::new("dmtcp_launch")
         .arg("--version")
         .output()
@@ -102,21 +119,16 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     }
     let workload = Workload::compile()?;
     workload.compile_as("probe", include_str!("probe.c"), "-Wall")?;
-    let mut measurements = Vec::new();
-    for job in &JOBS {
-        // The first run is discarded, because it may find neither files nor memory ready.
-        Instance::new(&workload, job, job.sample / 10)?;
-        let units_per_second =
-            f64::from(job.sample) / Instance::new(&workload, job, job.sample)?.native;
-        let lasting = |seconds| Instance::new(&workload, job, (units_per_second * seconds) as u32);
-        let rounds = plan.required_pairs;
-        measurements.push(compare_run_times(
-            &lasting(plan.scale.choose(1.0, 12.0, 30.0))?,
-            rounds,
-        )?);
-        measurements.push(compare_resumes(&lasting(4.0)?, rounds)?);
-    }
-    Ok(measurements)
+    // The first run is discarded, because it may find neither files nor memory ready.
+    Instance::new(&workload, job, job.sample / 10)?;
+    let units_per_second =
+        f64::from(job.sample) / Instance::new(&workload, job, job.sample)?.native;
+    let lasting = |seconds| Instance::new(&workload, job, (units_per_second * seconds) as u32);
+    let rounds = plan.required_pairs;
+    Ok(vec![
+        compare_run_times(&lasting(plan.scale.choose(1.0, 12.0, 30.0))?, rounds)?,
+        compare_resumes(&lasting(4.0)?, rounds)?,
+    ])
 }
 
 fn compare_run_times(instance: &Instance<'_>, rounds: usize) -> Result<Measurement> {
