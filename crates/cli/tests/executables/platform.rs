@@ -82,6 +82,21 @@ fn checkpoint_depends_neither_on_the_xsave_area_nor_on_the_vdso() {
 }
 
 #[test]
+fn loader_is_patched_before_the_first_signal_thread_or_checkpoint() {
+    let sandbox = Sandbox::with_program("trampoline.c", "-Wl,-z,lazy");
+    for event in ["signal", "thread"] {
+        let options = "--checkpoint-interval 1h";
+        let script = format!("$PLURIX run {options} sh -c '../trampoline {event} && echo done'");
+        sandbox.native(&script).assert_prints("done\n");
+    }
+    let mut run = sandbox.start(&format!(
+        "{RUN} sh -c '../trampoline checkpoint && echo done'"
+    ));
+    run.advance();
+    run.kill_and_finish().assert_prints("done\n");
+}
+
+#[test]
 fn cpu_level_hides_extensions_or_is_refused() {
     let sandbox = Sandbox::with_program("cpu_level.c", "");
     let command = format!("exec {RUN} --cpu x86-64-v2 sh -c ../cpu_level");

@@ -32,6 +32,9 @@ pub(crate) use mount_table::{Mount, MountTable, Subtree, set_job_directory};
 pub(crate) use private_mounts::{Contents, PrivateMounts};
 pub(crate) use views::{Found, View, Views};
 
+/// Maximum number of programs that are remembered as not being setuid.
+const ORDINARY_PROGRAMS_MAX: usize = 1024;
+
 /// What the tracer knows about the job's containers.
 #[derive(Debug, Default)]
 pub(crate) struct Containers {
@@ -46,6 +49,8 @@ pub(crate) struct Containers {
     pub(crate) pid_namespaces: nested_ids::PidNamespaces,
     /// The [warnings](runtimes::warning_if_setuid) that the user has received.
     setuid_warnings: BTreeSet<String>,
+    /// The absolute paths of executed programs that were not setuid.
+    ordinary_programs: BTreeSet<String>,
 }
 
 impl Containers {
@@ -106,12 +111,18 @@ impl Containers {
         }
     }
 
-    /// Warns once for each setuid program, if process `pid` has just executed one.
-    pub(crate) fn warn_if_setuid(&mut self, host: &mut dyn Host, pid: Pid) {
-        if let Some(warning) = runtimes::warning_if_setuid(pid)
-            && self.setuid_warnings.insert(warning.clone())
-        {
-            host.warn(warning);
+    /// Warns once for each setuid program, if process `pid` has just executed one as `path`.
+    pub(crate) fn warn_if_setuid(&mut self, host: &mut dyn Host, pid: Pid, path: &str) {
+        // Scripts execute a few programs many times, and examining each process would slow them.
+        if self.ordinary_programs.contains(path) {
+            return;
+        }
+        if let Some(warning) = runtimes::warning_if_setuid(pid) {
+            if self.setuid_warnings.insert(warning.clone()) {
+                host.warn(warning);
+            }
+        } else if names_one_file(path) && self.ordinary_programs.len() < ORDINARY_PROGRAMS_MAX {
+            self.ordinary_programs.insert(path.to_owned());
         }
     }
 
@@ -122,4 +133,9 @@ impl Containers {
             self.private_mounts.release_unused(&remaining());
         }
     }
+}
+
+/// Returns whether `path` depends on neither the working directory nor the descriptors of a process.
+fn names_one_file(path: &str) -> bool {
+    path.starts_with('/') && !path.starts_with("/proc/") && !path.starts_with("/dev/fd/")
 }

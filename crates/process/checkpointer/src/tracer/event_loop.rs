@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::accept::SWEEP_PERIOD;
-use super::polling::POLL_WINDOW;
+use super::polling::{POLL_WINDOW, REPLY_WINDOW};
 use super::{Exit, Host, ProcessTree, ignore_gone};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::ptrace::Wait;
@@ -69,6 +69,11 @@ impl ProcessTree {
                     // Check `wake` now and then, so that many events cannot starve the caller.
                     let must_check_wake = handled_events % EVENTS_PER_POLL == 0;
                     must_check_wake && self.wait_for_activity(wake, Some(Duration::ZERO))?
+                }
+                // The thread that waits for an I/O thread leaves a core free, however busy the job is.
+                None if !self.io_threads.is_idle() && last_event_at.elapsed() < REPLY_WINDOW => {
+                    std::thread::yield_now();
+                    false
                 }
                 // The next event is likely to come soon, so look again without sleeping.
                 None if self.events.polling.is_active && last_event_at.elapsed() < POLL_WINDOW => {

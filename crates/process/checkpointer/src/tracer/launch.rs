@@ -133,7 +133,7 @@ impl ProcessTree {
         // The seccomp filter needs the dynamic loader's address, to select its library searches.
         tree.first().find_loader()?;
         // The process was executed through a descriptor, but must see its usual path and name.
-        tree.first().executable.path = launch.path.clone().into();
+        tree.first().set_executable_path(launch.path.clone().into());
         tree.name_first_process(Path::new(&launch.name))?;
         tree.finish_setup(launch, Start::Fresh)?;
         let registers = ptrace::registers(pid).context(EXAMINE)?;

@@ -169,7 +169,7 @@ fn without_interpreter<'a>(words: &'a [&'a str], executed_path: &str) -> &'a [&'
 /// A program that a process has just executed, and that has not run yet.
 #[derive(Debug)]
 pub(super) struct NewProgram<'a> {
-    pub(super) process: &'a Process,
+    pub(super) process: &'a mut Process,
     /// The path of the file that the process has executed.
     pub(super) executed_path: &'a str,
     /// If available, a faster source of the program's arguments than `/proc`.

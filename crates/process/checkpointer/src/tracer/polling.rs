@@ -4,8 +4,9 @@
 //! are frequent. If other threads need the core, polling is suspended with exponential backoff.
 //!
 //! The tracer notices only the threads that the kernel has queued on its own core. The kernel may
-//! instead queue the stages of a pipeline behind each other, because it finds no idle core. Polling
-//! is therefore also suspended when a process starts as many children as there are cores.
+//! instead queue the stages of a pipeline behind each other, because it finds no idle core. While
+//! a process starts as many children as there are cores, the tracer therefore polls only from an
+//! `execve` that leaves a core free until the next exit or fork.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -17,6 +18,9 @@ pub(super) const POLL_WINDOW: Duration = Duration::from_micros(750);
 const FREQUENT_GAP: Duration = Duration::from_millis(1);
 /// About the time that a sleeping core takes to wake up.
 pub(super) const SPIN: Duration = Duration::from_micros(50);
+/// Maximum time for which the event loop polls for the reply of an I/O thread. It covers a small
+/// write to a local file.
+pub(super) const REPLY_WINDOW: Duration = Duration::from_micros(120);
 /// If other threads have used the core for this long during yields, they need it. Sleeping then
 /// leaves them all of it, and gets it back sooner.
 pub(super) const TIME_SLICE: Duration = Duration::from_micros(500);
@@ -28,8 +32,9 @@ const SUSPENSION_MAX: Duration = Duration::from_millis(500);
 /// Number of quick yields after which the next suspension is only half as long. Polling for that
 /// long saves about a [`TIME_SLICE`].
 const QUICK_YIELDS_PER_HALVING: u32 = 2048;
-/// Duration of the suspension for parallel children. It outlasts the pause between two pipelines.
-const SUSPENSION_FOR_CHILDREN: Duration = Duration::from_millis(10);
+/// For how long after parallel children the tracer expects more. It outlasts the pause between two
+/// pipelines.
+const PARALLEL_PERIOD: Duration = Duration::from_millis(10);
 
 /// Number of cores that the tracer shares with the job.
 static CORES: LazyLock<usize> =
@@ -43,6 +48,10 @@ pub(super) struct Polling {
     are_events_frequent: bool,
     /// The tracer does not poll before this time, because all cores are busy.
     suspended_until: Option<Instant>,
+    /// Until this time, new processes are likely to need all cores.
+    parallel_until: Option<Instant>,
+    /// Set from a fork or an exit until an `execve` that leaves a core free.
+    expects_forks: bool,
     /// The duration of the latest suspension, reduced for the quick yields since then.
     suspension: Duration,
     /// Number of yields since the latest change of `suspension`.
@@ -59,7 +68,11 @@ impl Polling {
     }
 
     fn is_suspended_at(&self, time: Instant) -> bool {
-        self.suspended_until.is_some_and(|end| time < end)
+        self.suspended_until.is_some_and(|end| time < end) || self.leaves_core_to_children(time)
+    }
+
+    fn leaves_core_to_children(&self, time: Instant) -> bool {
+        self.expects_forks && self.parallel_until.is_some_and(|end| time < end)
     }
 
     /// Returns whether another event is likely to follow soon, but no core is free to poll for it.
@@ -70,13 +83,25 @@ impl Polling {
     /// Notes that a process has forked, and now has this number of `children`.
     pub(super) fn on_fork(&mut self, children: usize) {
         if children >= *CORES {
-            self.suspend(SUSPENSION_FOR_CHILDREN);
+            self.parallel_until = Some(Instant::now() + PARALLEL_PERIOD);
         }
+        self.expect_forks();
     }
 
-    /// Prevents polling for at least `duration`, from the next event on.
-    fn suspend(&mut self, duration: Duration) {
-        self.suspended_until = self.suspended_until.max(Some(Instant::now() + duration));
+    /// Notes that processes may be created next, as after the exit of a shell's child.
+    pub(super) fn expect_forks(&mut self) {
+        self.expects_forks = true;
+        self.is_active &= !self.leaves_core_to_children(Instant::now());
+    }
+
+    /// Notes an `execve`, by which the kernel has chosen the core of a process. `count_busy`
+    /// estimates how many threads need a core, and is called only if that matters.
+    pub(super) fn on_executed(&mut self, count_busy: impl FnOnce() -> usize) {
+        let now = Instant::now();
+        if self.leaves_core_to_children(now) && count_busy() < *CORES {
+            self.expects_forks = false;
+            self.is_active = self.are_events_frequent && !self.is_suspended_at(now);
+        }
     }
 
     /// Yields the core. Slow returns mean that other threads need it, which suspends polling.
@@ -84,7 +109,7 @@ impl Polling {
         let start = Instant::now();
         std::thread::yield_now();
         if let Some(suspension) = self.suspension_after_yield(start.elapsed()) {
-            self.suspend(suspension);
+            self.suspended_until = Some(Instant::now() + suspension);
         }
     }
 
@@ -145,6 +170,23 @@ mod tests {
             polling.is_suspended_at(forked_at)
         };
         assert_eq!([*CORES - 1, *CORES].map(is_suspended), [false, true]);
+    }
+
+    #[test]
+    fn a_loop_of_pipelines_is_polled_only_while_a_core_is_free() {
+        let start = Instant::now();
+        let mut polling = Polling {
+            parallel_until: Some(start + Duration::from_hours(1)),
+            ..Polling::default()
+        };
+        for _ in 0..2 {
+            polling.on_fork(*CORES - 1);
+            assert!(polling.is_suspended_at(start));
+            polling.on_executed(|| *CORES);
+            assert!(polling.is_suspended_at(start));
+            polling.on_executed(|| *CORES - 1);
+            assert!(!polling.is_suspended_at(start));
+        }
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! The state that the companion keeps about one process, as opposed to the whole job.
 //!
-//! After each `execve`, the tracer *prepares* a process for checkpoints. It later injects the
-//! *stub*, through which it makes the process execute a [`Batch`] of system calls.
+//! After each `execve`, the tracer *prepares* a process for checkpoints. Most processes end before
+//! a checkpoint, so it postpones all steps that can wait. One of them injects the *stub*, through
+//! which it makes the process execute a [`Batch`] of system calls.
 //!
 //! The *companion* is the Plurix process that runs the tracer. Each address space has a unique
 //! number, its `space`. A *family* is a process that has called `execve`, with its forks that have
 //! not. It is identified by the `space` that this `execve` has created.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::ops::Range;
 use std::path::Path;
 use std::time::Instant;
@@ -87,8 +88,17 @@ pub(crate) struct Process {
 pub(crate) struct Executable {
     /// The [`Process::space`] that the program was executed in. Forked processes inherit it.
     pub(crate) family: u64,
-    /// The target of `/proc/self/exe`.
+    /// The target of `/proc/self/exe`. Use [`Process::executable_path`], except in a checkpoint.
     pub(crate) path: OsString,
+    /// Whether `path` is still that of an earlier program of the process.
+    #[serde(skip)]
+    is_path_outdated: bool,
+    /// The path that the process has passed to `execve`. It is empty after a restore.
+    #[serde(skip)]
+    pub(crate) requested_path: String,
+    /// The entry point, until [`Process::make_portable`] has patched the code there.
+    #[serde(skip)]
+    unpatched_entry: Option<u64>,
     /// The code of the dynamic loader, if its files come from the [`Host`](crate::Host).
     pub(crate) loader: Range<u64>,
     /// The address that follows the main thread's stack.
@@ -200,9 +210,7 @@ impl Process {
         let main = Tracee::main(self.pid);
         let registers = store_execve_result(main)?;
         let stack = InitialStack::read(main, registers.stack_pointer()).context(EXAMINE)?;
-        // Patch the dynamic loader and the minimum size of signal stacks, so that the process can
-        // be restored on a CPU with more vector registers.
-        arch::make_portable(main, registers.instruction_pointer(), &stack)?;
+        arch::reserve_signal_stack(main, &stack)?;
         let vdso = match stack.auxiliary_value(libc::AT_SYSINFO_EHDR) {
             Some(start) => Vdso::at(main, start)?,
             None => Vdso::default(),
@@ -217,7 +225,10 @@ impl Process {
             stack_end: stack.end(),
             // Forks inherit this number, so it identifies the processes that may share pages.
             family: space,
-            path: executed_path(self.pid, former_path),
+            path: former_path,
+            is_path_outdated: true,
+            requested_path: stack.executed_path().unwrap_or_default().to_owned(),
+            unpatched_entry: Some(registers.instruction_pointer()),
             vdso,
             cpu: CpuFeatures::of_host(),
             register_layouts: vec![HOST_LAYOUT.clone()],
@@ -226,8 +237,40 @@ impl Process {
         Ok(stack)
     }
 
+    /// Returns the path of the program's file.
+    pub(super) fn executable_path(&mut self) -> &OsStr {
+        if self.executable.is_path_outdated
+            && let Ok(target) = std::fs::read_link(format!("/proc/{}/exe", self.pid))
+        {
+            let path = executed_path(&target, Path::new(&self.executable.path));
+            self.set_executable_path(path.into());
+        }
+        &self.executable.path
+    }
+
+    pub(super) fn set_executable_path(&mut self, path: OsString) {
+        self.executable.path = path;
+        self.executable.is_path_outdated = false;
+    }
+
+    /// Patches the program once, so that it can be restored on a CPU with more vector registers.
+    ///
+    /// Only the stopped thread `tracee` may be in the middle of the patched code. This must therefore
+    /// precede the process's first signal handler, its second thread and its first checkpoint.
+    pub(super) fn make_portable(&mut self, tracee: Tracee) -> Result<()> {
+        if let Some(entry) = self.executable.unpatched_entry
+            && self.is_prepared()
+        {
+            arch::restrict_trampolines(tracee, entry)?;
+            self.executable.unpatched_entry = None;
+        }
+        Ok(())
+    }
+
     /// Completes the preparation of a paused process with the parts that only a checkpoint needs.
     pub(super) fn prepare_for_capture(&mut self, events: &mut Events) -> Result<()> {
+        self.executable_path();
+        self.make_portable(Tracee::main(self.pid))?;
         events.ensure_stub(Tracee::main(self.pid))?;
         if self.executable.mmap_base.is_none() {
             let maps = procfs::maps(self.pid)?;
@@ -318,14 +361,22 @@ fn find_mmap_base(maps: &[procfs::Vma], stack_end: u64) -> Option<u64> {
     mapping_ends.rfind(|end| (MMAP_BASE_MIN..=highest).contains(end))
 }
 
-/// Returns the path of the file that process `pid` has just executed. A program that executes
-/// itself again runs the in-memory copy of its file, and keeps its `former` path.
-fn executed_path(pid: Pid, former: OsString) -> OsString {
-    let name = Path::new(&former).file_name().unwrap_or_default().display();
-    let in_memory_copy = format!("/memfd:{name} (deleted)");
-    match std::fs::read_link(format!("/proc/{pid}/exe")) {
-        Ok(path) if path != *in_memory_copy => path.into(),
-        _ => former,
+/// Returns the path of the file that a process has executed, given the `target` of its `exe` link.
+/// A program that executes itself again runs the in-memory copy of its file, and keeps its `former`
+/// path.
+fn executed_path<'a>(target: &'a Path, former: &'a Path) -> &'a Path {
+    let name = former.file_name().unwrap_or_default().display();
+    if *target == *format!("/memfd:{name} (deleted)") {
+        former
+    } else if target
+        .as_os_str()
+        .as_encoded_bytes()
+        .starts_with(b"/memfd:")
+    {
+        target
+    } else {
+        // The file may have been deleted or replaced since the `execve`.
+        procfs::strip_deleted(target).unwrap_or(target)
     }
 }
 

@@ -1,12 +1,12 @@
 //! The processes of a job, from `fork` to their exit.
 //!
 //! After each `execve`, the tracer *prepares* a process for checkpoints: it records the
-//! executable's path and the memory layout. An unprepared process prevents checkpoints. A *family*
+//! memory layout. An unprepared process prevents checkpoints. A *family*
 //! is a process that has called `execve`, with its forks that have not. Its members may share
 //! copy-on-write pages.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Instant;
 
@@ -48,6 +48,12 @@ impl Processes {
     /// Returns the number of running children of process `parent`.
     pub(super) fn count_children(&self, parent: Pid) -> usize {
         self.by_id.values().filter(|it| it.parent == parent).count()
+    }
+
+    /// Returns the number of processes that have running children.
+    pub(super) fn count_parents(&self) -> usize {
+        let parents = self.by_id.values().map(|it| it.parent);
+        BTreeSet::from_iter(parents.filter(|it| self.by_id.contains_key(it))).len()
     }
 
     /// Registers process `pid` as a child that `parent` has forked. The child inherits the tracer's
@@ -196,7 +202,7 @@ impl Processes {
     /// Emulates a `readlink` call for `/proc/PID/exe`, so that it returns the original path of the
     /// executable even if the process runs a copy or has been restored. The kernel reads all other
     /// links as usual.
-    pub(super) fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
+    pub(super) fn read_link(&mut self, tracee: Tracee, call: &Syscall) -> Outcome {
         let [_, link, buffer, capacity, ..] = arch::to_portable(call).arguments;
         // The size of the buffer is a signed 32-bit argument, which the kernel rejects unless it is
         // positive.
@@ -208,7 +214,7 @@ impl Processes {
         let Some(process) = self.owner_of_exe_link(tracee, &link) else {
             return Outcome::Proceed;
         };
-        let target = process.executable.path.as_encoded_bytes();
+        let target = process.executable_path().as_encoded_bytes();
         // Like the kernel, truncate the path to the buffer.
         let length = target.len().min(capacity);
         match tracee.write(buffer, &target[..length]) {
@@ -221,13 +227,15 @@ impl Processes {
     /// Returns the process of the job that `link` names, if the link is `/proc/PID/exe`, or
     /// `/proc/self/exe` as thread `reader` sees it. Returns `None` for an unprepared process,
     /// because the tracer has not recorded the path of its executable.
-    fn owner_of_exe_link(&self, reader: Tracee, link: &Path) -> Option<&Process> {
+    fn owner_of_exe_link(&mut self, reader: Tracee, link: &Path) -> Option<&mut Process> {
         let below_proc = link.to_str()?.strip_prefix("/proc/")?;
         let pid = match below_proc.strip_suffix("/exe")? {
             "self" => reader.pid,
             id => nested_ids::outer_id(reader.tid, id.parse().ok()?, self.by_id.keys().copied()),
         };
-        self.by_id.get(&pid).filter(|process| process.is_prepared())
+        self.by_id
+            .get_mut(&pid)
+            .filter(|process| process.is_prepared())
     }
 
     /// Marks the processes to which `sender` is about to send SIGKILL with `call`. Their deaths

@@ -46,7 +46,7 @@ pub(super) fn reason_for_real_srun(stack: &InitialStack) -> Option<String> {
 /// program. The event for that is queued.
 pub(super) fn replace_srun(
     events: &mut Events,
-    process: &Process,
+    process: &mut Process,
     stack: &InitialStack,
 ) -> Result<()> {
     // A container can neither reach the stand-in nor be expected to have its libraries.
@@ -58,7 +58,7 @@ pub(super) fn replace_srun(
         return Ok(());
     };
 
-    let real_srun = process.executable.path.as_os_str();
+    let real_srun = process.executable_path();
     let words = line
         .strip_suffix(b"\0")
         .unwrap_or(line)

@@ -80,8 +80,12 @@ impl ProcessTree {
             translation::correct_id_if_new_thread(task.id)?;
         }
 
-        let vdso = &self.processes.get(task.id.pid).vdso_code;
-        task.update_vdso_signal(stop, vdso)?;
+        let process = self.processes.get(task.id.pid);
+        if matches!(stop, Stop::Signal(_)) || tid != process.pid {
+            // The next checkpoint repeats a failed attempt, and reports the error.
+            let _ = process.make_portable(task.id);
+        }
+        task.update_vdso_signal(stop, &process.vdso_code)?;
         Ok(task.id)
     }
 
@@ -276,6 +280,14 @@ impl ProcessTree {
         self.tasks.resume(pid, NO_SIGNAL)?;
         // The tracer is idle while the program is loaded, and most programs then write something.
         Tracee::main(pid).prepare_descriptor_access();
+        // A process that has children probably waits for them.
+        let count_busy = || {
+            self.tasks
+                .by_id
+                .len()
+                .saturating_sub(self.processes.count_parents())
+        };
+        self.events.polling.on_executed(count_busy);
         Ok(())
     }
 
@@ -296,7 +308,8 @@ impl ProcessTree {
         if let Some(mask) = self.cpu_mask {
             mask.apply_after_exec(&mut self.events, self.processes.get(pid))?;
         }
-        self.containers.warn_if_setuid(host, pid);
+        let path = &self.processes.get(pid).executable.requested_path;
+        self.containers.warn_if_setuid(host, pid, path);
         Ok(stack)
     }
 
@@ -328,6 +341,9 @@ impl ProcessTree {
                 if !self.processes.get(child).has_executed() {
                     self.tasks.get(child).rseq = self.tasks.get(parent.tid).rseq;
                 }
+            } else {
+                // As in `note_stop`, which the new thread may not have reached yet.
+                let _ = self.processes.get(parent.pid).make_portable(parent);
             }
         }
         // A new thread cannot be the first of a namespace.
@@ -365,6 +381,7 @@ impl ProcessTree {
             return;
         };
         let pid = tid;
+        self.events.polling.expect_forks();
         // A signal that the process has sent may still be pending, and is not from outside the job.
         sys::signal_origin::remember_member(pid);
         // Stop watching for its reads of `/proc/PID/stat`.

@@ -30,4 +30,6 @@ pub use cpu::CpuFeatures;
 pub use cpu_level::CpuLevel;
 pub(crate) use legacy_syscalls::{obstacle, to_portable};
 pub(crate) use registers::{AUDIT_ARCH, RED_ZONE_BYTES, Registers, SYSCALL_BYTES, SYSCALL_CODE};
-pub(crate) use xsave::{HOST_LAYOUT, RegisterLayout, make_portable, return_from_handler};
+pub(crate) use xsave::{
+    HOST_LAYOUT, RegisterLayout, reserve_signal_stack, restrict_trampolines, return_from_handler,
+};

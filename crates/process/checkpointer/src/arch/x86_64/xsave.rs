@@ -87,25 +87,17 @@ fn with_register_set<T>(mut transfer: impl FnMut(i32) -> io::Result<T>) -> io::R
     }
 }
 
-/// Patches a process that has just called `execve`, so that it can later be restored on a CPU with
-/// a larger XSAVE area (the saved vector registers). It is stopped at the address `entry`.
-///
-/// The dynamic loader's code for saving those registers is restricted to this CPU's, so that it
-/// cannot overflow its buffer, and the advertised minimum size of a signal stack is raised.
-pub(crate) fn make_portable(tracee: Tracee, entry: u64, stack: &InitialStack) -> Result<()> {
-    restrict_trampolines(tracee, entry)?;
-    reserve_signal_stack(tracee, stack).context(PREPARE)
-}
-
 /// Patches glibc's trampolines for lazy binding and TLS, so that they save only the register
 /// components that this CPU has. They are in the mapping of the `entry` point, which is the dynamic
 /// loader or a static executable.
 ///
 /// They size their XSAVE buffer once, at startup, but save every component of the CPU that they run
 /// on. After a restore on a CPU with more registers, they would overflow that buffer.
-fn restrict_trampolines(tracee: Tracee, entry: u64) -> Result<()> {
-    // Most programs of a job have the same dynamic loader, and searching it would take longer than
-    // the rest of their preparation.
+///
+/// If the stopped `tracee` has just loaded a mask of components, its register is corrected too. No
+/// other thread or signal frame may have such a mask.
+pub(crate) fn restrict_trampolines(tracee: Tracee, entry: u64) -> Result<()> {
+    // Most programs of a job have the same dynamic loader, and searching it is slow.
     static LATEST: Mutex<Option<Trampolines>> = Mutex::new(None);
     let mut latest = sys::lock(&LATEST);
     let trampolines = match latest.take() {
@@ -117,12 +109,21 @@ fn restrict_trampolines(tracee: Tracee, entry: u64) -> Result<()> {
     // Each `xsave` takes a mask of the components to save. Clear the bits of those that this CPU
     // lacks, and of MPX, which Linux does not support and newer CPUs lack.
     let kept = (HOST_LAYOUT.bitmap() & !MPX) as u32;
-    for (offset, mask) in find_masks(&trampolines.code) {
+    let start = trampolines.range(entry).start;
+    let mut registers = ptrace::registers(tracee.tid).context(PREPARE)?;
+    let position = registers.instruction_pointer().wrapping_sub(start) as usize;
+    for mask in find_masks(&trampolines.code) {
+        let restricted = mask.value & kept;
         let mut word = [0; 8];
-        word.copy_from_slice(&trampolines.code[offset..][..8]);
-        word[..4].copy_from_slice(&(mask & kept).to_ne_bytes());
-        let address = trampolines.range(entry).start + offset as u64;
+        word.copy_from_slice(&trampolines.code[mask.offset..][..8]);
+        word[..4].copy_from_slice(&restricted.to_ne_bytes());
+        let address = start + mask.offset as u64;
         ptrace::write_word(tracee.tid, address, u64::from_ne_bytes(word)).context(PREPARE)?;
+
+        if (mask.offset..=mask.used_at).contains(&position) {
+            registers.set_result(restricted.into());
+            ptrace::set_registers(tracee.tid, registers).context(PREPARE)?;
+        }
     }
     Ok(())
 }
@@ -152,7 +153,7 @@ impl Trampolines {
         }
 
         let bytes = read_code(tracee, mapping.range.clone()).context(PREPARE)?;
-        let masks = Vec::from_iter(find_masks(&bytes).map(|(offset, _)| offset));
+        let masks = Vec::from_iter(find_masks(&bytes).map(|mask| mask.offset));
         let offsets = match (masks.first(), masks.last()) {
             // The first mask follows the opcode of its instruction.
             (Some(first), Some(last)) => first - 1..(last + SEQUENCE_BYTES_MAX).min(bytes.len()),
@@ -205,15 +206,22 @@ fn read_code(tracee: Tracee, range: Range<u64>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Finds the component masks that glibc's trampolines pass to XSAVE instructions, so that they can
-/// be patched. Returns the offset in `code` and the value of `MASK` for each occurrence of:
+/// The set of components that a trampoline passes to an XSAVE instruction in `eax`.
+struct Mask {
+    value: u32,
+    /// The offsets in the code of the value, and of that instruction.
+    offset: usize,
+    used_at: usize,
+}
+
+/// Finds the masks in the `code` of glibc's trampolines, one for each occurrence of:
 ///
 /// ```text
 /// mov eax, MASK; xor edx, edx
 /// mov [rsp + N], rdx              any number of times
 /// xsave, xsavec or xrstor [rsp + N]
 /// ```
-fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
+fn find_masks(code: &[u8]) -> impl Iterator<Item = Mask> {
     const MOV_EAX: u8 = 0xb8;
     const XOR_EDX_EDX: &[u8] = &[0x31, 0xd2];
     memchr::memmem::find_iter(code, XOR_EDX_EDX).filter_map(|xor_offset| {
@@ -221,8 +229,12 @@ fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
             return None;
         };
         let after_xor = &code[xor_offset + XOR_EDX_EDX.len()..];
-        let is_xsave_mask = starts_with_xsave_or_xrstor(skip_rdx_stores(after_xor)?);
-        is_xsave_mask.then_some((xor_offset - mask.len(), u32::from_le_bytes(mask)))
+        let rest = skip_rdx_stores(after_xor)?;
+        starts_with_xsave_or_xrstor(rest).then_some(Mask {
+            value: u32::from_le_bytes(mask),
+            offset: xor_offset - mask.len(),
+            used_at: code.len() - rest.len(),
+        })
     })
 }
 
@@ -248,12 +260,12 @@ fn starts_with_xsave_or_xrstor(code: &[u8]) -> bool {
 /// Raises `AT_MINSIGSTKSZ` in the auxiliary vector on the initial `stack` of a new program. The
 /// program sizes its alternate signal stacks by that value, and they must still be large enough
 /// after a restore on a CPU with larger signal frames.
-fn reserve_signal_stack(tracee: Tracee, stack: &InitialStack) -> io::Result<()> {
+pub(crate) fn reserve_signal_stack(tracee: Tracee, stack: &InitialStack) -> Result<()> {
     const AT_MINSIGSTKSZ: u64 = 51;
     if let Some(bytes) = stack.auxiliary_value(AT_MINSIGSTKSZ)
         && let Some(address) = stack.auxiliary_address(AT_MINSIGSTKSZ)
     {
-        ptrace::write_word(tracee.tid, address, bytes.max(SIGNAL_FRAME_BYTES))?;
+        ptrace::write_word(tracee.tid, address, bytes.max(SIGNAL_FRAME_BYTES)).context(PREPARE)?;
     }
     Ok(())
 }

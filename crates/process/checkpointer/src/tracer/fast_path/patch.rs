@@ -13,7 +13,6 @@
 //! a stopped process execute. `RESERVED` is the address range of the tracer's injected memory.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -60,7 +59,7 @@ const ACTION: &str = "speed up a system call of the program";
 /// A call site in any process that runs one executable.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SiteKey {
-    executable: OsString,
+    executable: String,
     call: c_long,
     /// Address space randomization preserves the offset within a page.
     page_offset: u64,
@@ -82,7 +81,7 @@ impl HotSites {
     /// process would otherwise exit before it gains anything.
     fn count_stop(&mut self, process: &mut Process, call: c_long, site: u64) -> u64 {
         let key = || SiteKey {
-            executable: process.executable.path.clone(),
+            executable: process.executable.requested_path.clone(),
             call,
             page_offset: site % PAGE_BYTES,
         };
