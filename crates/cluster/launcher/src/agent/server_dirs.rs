@@ -15,6 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use plurix::checkpoints::inspect;
+use plurix_sys::DeferredFree;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::error::{Context, Result};
@@ -165,6 +166,8 @@ pub(crate) fn remove_drained(dir: &Path, server: &Server) {
 /// Deletes the shards and the history in the directory of a stopped page server, whose job has
 /// ended with `commit`.
 pub(crate) fn shrink(path: &Path, commit: u64) -> io::Result<()> {
+    // The job's command would otherwise wait for the disk to free each gigabyte.
+    let _deferred = DeferredFree::new(shard_files(path).map(|it| it.path()));
     for file in shard_files(path) {
         fs::remove_file(file.path())?;
     }
