@@ -47,7 +47,7 @@ int main(int count, char **arguments) {
         check_code(NULL);
         pthread_join(thread, NULL);
     } else {
-        hold(getenv("STEPS_CONTROL"), 1);
+        for (int step = 0; step < STEPS; step++) begin_step(step);
         check_code(NULL);
     }
     return 0;

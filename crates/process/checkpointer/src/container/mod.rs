@@ -135,7 +135,7 @@ impl Containers {
     }
 }
 
-/// Returns whether `path` depends on neither the working directory nor the descriptors of a process.
+/// Returns whether `path` depends on neither a process's working directory nor its descriptors.
 fn names_one_file(path: &str) -> bool {
     path.starts_with('/') && !path.starts_with("/proc/") && !path.starts_with("/dev/fd/")
 }

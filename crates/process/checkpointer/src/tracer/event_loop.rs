@@ -70,7 +70,7 @@ impl ProcessTree {
                     let must_check_wake = handled_events % EVENTS_PER_POLL == 0;
                     must_check_wake && self.wait_for_activity(wake, Some(Duration::ZERO))?
                 }
-                // The thread that waits for an I/O thread leaves a core free, however busy the job is.
+                // A thread that waits for an I/O thread leaves a core free, even in a busy job.
                 None if !self.io_threads.is_idle() && last_event_at.elapsed() < REPLY_WINDOW => {
                     std::thread::yield_now();
                     false

@@ -255,8 +255,8 @@ impl Process {
 
     /// Patches the program once, so that it can be restored on a CPU with more vector registers.
     ///
-    /// Only the stopped thread `tracee` may be in the middle of the patched code. This must therefore
-    /// precede the process's first signal handler, its second thread and its first checkpoint.
+    /// Only the stopped thread `tracee` may be in the middle of the patched code. This must
+    /// therefore precede the process's first signal handler, second thread and first checkpoint.
     pub(super) fn make_portable(&mut self, tracee: Tracee) -> Result<()> {
         if let Some(entry) = self.executable.unpatched_entry
             && self.is_prepared()
