@@ -6,17 +6,17 @@ pub(crate) mod man_and_completions;
 #[cfg(feature = "research")]
 mod reference;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::client::args::accept_any_socket_path;
 use crate::cluster::{ClusterCommand, page_server, station};
 use crate::logging::LogArgs;
 use crate::run::command_line;
-use crate::{EXIT_USAGE, drain, output, restore, test_team};
+use crate::{EXIT_USAGE, control, drain, output, restore, test_team};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,7 +52,7 @@ pub(crate) enum Command {
     /// Run a program with checkpoints, on this machine or on several hosts.
     Run(Box<command_line::Job>),
     #[command(flatten)]
-    Job(crate::control::Command),
+    Job(control::Command),
     /// Restore a job's directory or a page server's from a backup.
     Restore(restore::Options),
     /// Move a running job's work and checkpoints off a host, so that it can be switched off.
@@ -90,14 +90,37 @@ pub(crate) fn definition() -> clap::Command {
     help::group_commands(accept_any_socket_path(Arguments::command()))
 }
 
+/// Returns a definition that has only the command `name`, if a job waits for that command when it
+/// starts or recovers. Building the complete [`definition`] takes milliseconds in each process.
+fn partial_definition(name: &OsStr) -> Option<clap::Command> {
+    let new = clap::Command::new;
+    let command = match name.to_str()? {
+        "run" => command_line::Job::augment_args(new("run")),
+        "resume" => control::ResumeOptions::augment_args(new("resume")),
+        "page-server" => page_server::Options::augment_args(new("page-server")),
+        "station" => station::Options::augment_args(new("station")),
+        _ => return None,
+    };
+    let cli = LogArgs::augment_args(new("plurix")).subcommand(command);
+    Some(accept_any_socket_path(cli))
+}
+
+/// Matches the command line `arguments`. Errors and help come from the complete definition.
+fn match_arguments(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let partial = arguments.get(1).and_then(|name| partial_definition(name));
+    match partial.map(|cli| cli.try_get_matches_from(arguments)) {
+        Some(Ok(matches)) => Ok(matches),
+        _ => definition().try_get_matches_from(arguments),
+    }
+}
+
 /// Parses the command line. Also returns the matches of the innermost subcommand. On `Err`, the
 /// help text or error has already been printed.
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, LogArgs, ArgMatches), ExitCode> {
     let arguments = Vec::from_iter(arguments);
-    let matches = definition().try_get_matches_from(&arguments);
-    let parsed = matches.and_then(|mut matches| {
+    let parsed = match_arguments(&arguments).and_then(|mut matches| {
         let parsed = Arguments::from_arg_matches(&matches)?;
         while let Some((_, inner)) = matches.remove_subcommand() {
             matches = inner;
@@ -172,6 +195,21 @@ mod tests {
             assert!(grouped.split(' ').any(|it| it == name), "{name}");
         }
         cli.debug_assert();
+    }
+
+    #[test]
+    fn partial_definitions_match_like_the_complete_one() {
+        for line in [
+            "plurix run --dir job --log info ./a --json",
+            "plurix resume job --requeue",
+            "plurix page-server --dir job --listen unix:a --log=info",
+            "plurix station --join a:1 --station 2",
+        ] {
+            let words = Vec::from_iter(line.split(' '));
+            let partial = partial_definition(words[1].as_ref()).unwrap();
+            let expected = definition().try_get_matches_from(&words).unwrap();
+            assert_eq!(partial.try_get_matches_from(&words).unwrap(), expected);
+        }
     }
 
     fn parse_job(line: &str) -> command_line::Job {

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 
 use crate::Exit;
 use crate::control_directory::Directory;
+pub(crate) use resume::ResumeOptions;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -39,7 +40,7 @@ pub(crate) enum Command {
     Stop(checkpoint_and_stop::StopOptions),
     /// Continue a job with the command that started it.
     #[command(after_help = "Example:\n  plurix resume job >> job.out")]
-    Resume(resume::ResumeOptions),
+    Resume(ResumeOptions),
     /// Delete a job's directory, and its backups of the program's files.
     #[command(after_help = "Example:\n  plurix clean job")]
     Clean(clean::CleanOptions),

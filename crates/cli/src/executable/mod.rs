@@ -111,8 +111,13 @@ impl JobApp {
         } else {
             Attachment::Attached
         };
-        let (submission, unmodified) =
-            start.submission(&options.command, stations, checkpoints, attachment)?;
+        let (submission, unmodified) = start.submission(
+            &options.command,
+            stations,
+            checkpoints,
+            attachment,
+            options.intent,
+        )?;
         let bytes = std::fs::read(&submission.path).unwrap_or_default();
         let input_file = unmodified.as_ref().and_then(Unmodified::input_file);
         let mut inputs = Inputs::collect(&submission, &bytes, input_file, start);

@@ -182,13 +182,14 @@ impl StartOptions {
     }
 
     /// Builds the job submission for `command`, capturing this process's environment, working
-    /// directory and standard input.
+    /// directory and standard input. The result can be submitted only for [`Intent::Run`].
     pub(crate) fn submission(
         &self,
         command: &[OsString],
         stations: u16,
         checkpoints: Option<CheckpointPolicy>,
         attachment: Attachment,
+        intent: Intent,
     ) -> Result<(Submission, Option<Unmodified>), AppError> {
         let (name, arguments) = command
             .split_first()
@@ -227,6 +228,8 @@ impl StartOptions {
             submission.input = stdin::read_all().map_err(AppError::file("standard input"))?;
             return Ok((submission, None));
         }
+        // A job that is in the heap already has its libraries.
+        let bytes = bytes.filter(|_| intent == Intent::Run);
         let unmodified = Unmodified::prepare(&mut submission, bytes.as_deref(), attachment, self)?;
         Ok((submission, Some(unmodified)))
     }

@@ -38,8 +38,8 @@ pub(crate) struct Unmodified {
 }
 
 impl Unmodified {
-    /// Completes the `submission` of an unmodified job. `executable` is `None` if the file is
-    /// missing.
+    /// Completes the `submission` of an unmodified job. `executable` is `None` if the job's code is
+    /// not collected, because the heap has it.
     pub(super) fn prepare(
         submission: &mut Submission,
         executable: Option<&[u8]>,

@@ -4,6 +4,7 @@
 //! in huge pages if possible: a read into scattered pages can fill the whole queue of a virtual
 //! disk, and the kernel's elevator then lets one sequential reader starve the others.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -16,6 +17,9 @@ use crate::checkpoint_file::reader::aligned_zeros;
 const BUFFER_BYTES: usize = SERVED_PAGES_MAX as usize * PAGE_BYTES;
 /// Shorter reads get an allocation of their own, so that they do not occupy a whole buffer.
 const POOLED_BYTES_MIN: usize = BUFFER_BYTES / 4;
+/// Number of reads that get an allocation of their own before the pool is used. Obtaining a huge
+/// page can take milliseconds, which the restore of a small program would not recover.
+const UNPOOLED_READS: usize = 8;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Size of one allocation for the pool. It is so large that `malloc` maps it separately, and unmaps
 /// it when the pool is dropped. Only the huge pages that buffers have used occupy memory.
@@ -25,7 +29,11 @@ type IdleBuffers = Mutex<Vec<BytesMut>>;
 
 /// The idle buffers. Their memory is released with the pool and with the last buffer in use.
 #[derive(Default)]
-pub(crate) struct BufferPool(Arc<IdleBuffers>);
+pub(crate) struct BufferPool {
+    idle: Arc<IdleBuffers>,
+    /// Number of requests that were large enough for a pooled buffer.
+    large_reads: AtomicUsize,
+}
 
 /// Page-aligned memory with arbitrary contents, which returns to its pool when dropped.
 pub(crate) struct Buffer {
@@ -38,10 +46,10 @@ impl BufferPool {
     /// Returns a buffer for up to [`SERVED_PAGES_MAX`] `pages`.
     pub(crate) fn take(&self, pages: usize) -> Buffer {
         let length = pages * PAGE_BYTES;
-        if length < POOLED_BYTES_MIN {
+        if length < POOLED_BYTES_MIN || self.large_reads.fetch_add(1, Relaxed) < UNPOOLED_READS {
             return Buffer::unpooled(pages);
         }
-        let mut idle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         // The latest buffer is the most likely to be in the CPU's cache.
         let bytes = idle.pop().unwrap_or_else(|| {
             let mut rest = allocate_huge_pages();
@@ -50,7 +58,7 @@ impl BufferPool {
             }
             rest
         });
-        let pool = Arc::downgrade(&self.0);
+        let pool = Arc::downgrade(&self.idle);
         Buffer {
             bytes,
             length,

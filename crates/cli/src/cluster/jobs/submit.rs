@@ -8,7 +8,7 @@ use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamOptions};
 use super::join_observer;
 use crate::checkpoint_options::{TeamCheckpointArgs, parse_schedule};
 use crate::client::args::ConnectArgs;
-use crate::executable::{Attachment, StartOptions};
+use crate::executable::{Attachment, Intent, StartOptions};
 use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\
@@ -50,6 +50,7 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
         stations,
         checkpoints,
         Attachment::Detached,
+        Intent::Run,
     )?;
     let on_create = |tx: &mut plurix::Transaction<'_>, number| match &unmodified {
         Some(unmodified) => unmodified.on_create(tx, number),

@@ -18,7 +18,8 @@ use crate::disk::{Directory, Files, ReadFiles as _};
 
 /// Size of one write.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Number of write buffers: one being filled, one queued and one being written.
+/// Maximum number of write buffers: one being filled, one queued and one being written. They are
+/// allocated on demand, because clearing them would delay the page server's start.
 const BUFFER_COUNT: usize = 3;
 /// Maximum number of bytes to preallocate at a time.
 const PREALLOCATE_BYTES_MAX: u64 = 32 << 20;
@@ -33,7 +34,7 @@ struct Block([u8; 4096]);
 pub(crate) struct RealFiles {
     directory: Arc<RealDirectory>,
     pending: Option<PendingFile>,
-    /// The buffer that is being filled.
+    /// The buffer that is being filled. It is empty until the first file is created.
     buffer: Vec<Block>,
     free_buffers: Vec<Vec<Block>>,
     writer: Worker<WriteRequest, (Vec<Block>, io::Result<()>)>,
@@ -65,7 +66,6 @@ struct WriteRequest {
 
 impl RealFiles {
     pub(crate) fn new(directory: Arc<RealDirectory>) -> io::Result<Self> {
-        let new_buffer = || vec![Block([0; 4096]); BUFFER_BYTES / 4096];
         let write = |request: WriteRequest| {
             let outcome = request.write();
             (request.blocks, outcome)
@@ -73,8 +73,8 @@ impl RealFiles {
         Ok(Self {
             directory,
             pending: None,
-            buffer: new_buffer(),
-            free_buffers: (1..BUFFER_COUNT).map(|_| new_buffer()).collect(),
+            buffer: Vec::new(),
+            free_buffers: Vec::new(),
             writer: Worker::start("plurix-pieces", write, || {})?,
             in_flight: 0,
         })
@@ -84,6 +84,7 @@ impl RealFiles {
     fn flush(&mut self) -> io::Result<()> {
         let free = match self.free_buffers.pop() {
             Some(free) => free,
+            None if self.in_flight + 1 < BUFFER_COUNT => new_buffer(),
             None => self.wait_for_write()?,
         };
         let pending = require_pending(&mut self.pending)?;
@@ -152,6 +153,10 @@ impl WriteRequest {
     }
 }
 
+fn new_buffer() -> Vec<Block> {
+    vec![Block([0; 4096]); BUFFER_BYTES / size_of::<Block>()]
+}
+
 fn allocate(file: &File, range: &Range<u64>) -> io::Result<()> {
     loop {
         let flags = FallocateFlags::KEEP_SIZE;
@@ -171,6 +176,9 @@ impl Files for RealFiles {
 
     fn create(&mut self, name: &str) -> io::Result<()> {
         self.abort();
+        if self.buffer.is_empty() {
+            self.buffer = new_buffer();
+        }
         let path = self.directory.path(name);
         if let Some(parent) = path.parent() {
             self.directory.make_subdirectory(parent)?;
