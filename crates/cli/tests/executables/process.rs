@@ -123,6 +123,30 @@ fn libraries_come_from_the_heap() {
 }
 
 #[test]
+fn restore_maps_a_library_of_the_host_only_if_it_is_identical() {
+    // The other version has the same inode, size and modification time.
+    let overwrite = "touch -r plugin.so 2.so; cp -p 2.so plugin.so";
+    for (change, expected) in [
+        ("true", "1 from the file\n"),
+        ("rm plugin.so; cp 1.so plugin.so", "1 from the file\n"),
+        (overwrite, "1 from a copy\n"),
+        ("rm plugin.so; mkfifo plugin.so", "1 from a copy\n"),
+        ("rm plugin.so", "1 from a copy\n"),
+    ] {
+        let sandbox = Sandbox::with_program("plugin.c", "-ldl");
+        let source = sandbox.0.join("plugin.c");
+        fs::write(source, include_str!("programs/plugin.c")).unwrap();
+        let build = "for n in 1 2; do cc -shared -fPIC -DVALUE=$n -o $n.so ../plugin.c; done";
+        sandbox.native(&format!("{build}; cp 1.so plugin.so"));
+
+        let mut run = sandbox.start(&format!("{RUN} ../plugin"));
+        run.advance();
+        sandbox.native(change).assert_fails(0, "");
+        run.kill_and_finish().assert_prints(expected);
+    }
+}
+
+#[test]
 fn unsupported_commands_are_refused_with_a_remedy() {
     let sandbox = Sandbox::new();
     for (script, code, text) in [

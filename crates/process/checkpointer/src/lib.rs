@@ -43,8 +43,8 @@ pub use error::{Error, Result};
 pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
 pub use memory::{
-    Digest, Digests, Loader, PAGE_BYTES, PAGES_END, PageHasher, PageIndex, PageSource, Snapshot,
-    Tracker,
+    Digest, Digests, IdenticalCode, Loader, PAGE_BYTES, PAGES_END, PageHasher, PageIndex,
+    PageSource, ReadAhead, Snapshot, Tracker,
 };
 pub use plurix_undo::{
     Diverged, Files, History, LineOrder, OnConflict, Policy, RangeSet, Replay, Root, Unsynced,

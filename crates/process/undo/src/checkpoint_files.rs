@@ -35,6 +35,9 @@ const QUICKLY_FREED_MAX: usize = 1000;
 pub struct Snapshot {
     /// The position of the first record that follows the checkpoint.
     pub log_position: u64,
+    /// The backup directories of earlier epochs, each with a position in its epoch. With this list,
+    /// a rollback need not read the log before `log_position`.
+    pub(crate) backups: Vec<(u64, Location)>,
     /// The inodes of deleted files that are in use, and have a hidden name.
     pub(crate) hidden: BTreeMap<u64, Location>,
     pub(crate) has_protected_mapping: bool,
@@ -260,6 +263,7 @@ impl Files {
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
         Snapshot {
             log_position,
+            backups: self.recorder.backups.list_before(log_position),
             hidden: self.hidden.clone(),
             has_protected_mapping: self.has_protected_mapping,
             replays: self.recorder.shared_logs.capture(),

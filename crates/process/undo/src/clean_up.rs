@@ -40,7 +40,7 @@ impl Files {
     /// Returns a warning for the user if a hidden directory remains.
     pub fn clean_up(root: &Root, entry_before: &mut EntryBefore<'_>) -> Result<Option<String>> {
         let mut paths = Vec::new();
-        journal::read(entry_before, |_, record| {
+        journal::read(entry_before, 0, |_, record| {
             if let Record::BackupDirectory(location) = record {
                 paths.push(root.resolve(&location));
             }

@@ -100,20 +100,30 @@ impl Bundle {
         memory_file(station, name.file_name().unwrap_or_default(), bytes)
     }
 
-    /// Copies the job's executable from the heap to an in-memory file that is named after `path`.
+    /// Creates an empty in-memory file for the job's executable, which is named after `path`.
+    pub(crate) fn create_executable(&mut self, path: &Path) -> Result<File> {
+        self.executable_name = path.file_name().unwrap_or_default().to_owned();
+        empty_memory_file(&self.executable_name)
+    }
+
+    /// Copies the job's executable from the heap to the empty file `executable`.
     ///
     /// Also copies the dynamic loader of the submitting host, and patches the executable to use
     /// that copy, so that the loader matches the bundled libraries.
-    pub(crate) fn fetch_executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
-        self.executable_name = path.file_name().unwrap_or_default().to_owned();
-        let executable = self.fetch(station, path, self.manifest.executable.clone())?;
+    pub(crate) fn fetch_executable(
+        &mut self,
+        station: &mut Station,
+        executable: &File,
+    ) -> Result<()> {
+        let bytes = self.files.range(self.manifest.executable.clone());
+        copy_from_heap(station, bytes.ok_or_else(truncated)?, executable)?;
         if let Some(loader) = self.manifest.loader.clone() {
             let loader_copy = self.fetch(station, Path::new(LOADER_NAME), loader.contents)?;
-            patch_loader_path(&executable, loader.path_range, &loader_copy)?;
+            patch_loader_path(executable, loader.path_range, &loader_copy)?;
             // The patched path is valid only while the copy's descriptor stays open.
             self.loader = Some(loader_copy);
         }
-        Ok(executable)
+        Ok(())
     }
 
     /// Returns the bundled library, dynamic loader or executable whose in-memory copy is called
@@ -197,15 +207,24 @@ fn truncated() -> Error {
 /// Copies `bytes` from the heap to a new in-memory file that can be executed. `name` is only the
 /// label that `/proc` shows for the file.
 pub(crate) fn memory_file(station: &mut Station, name: &OsStr, bytes: Ptr<[u8]>) -> Result<File> {
+    let file = empty_memory_file(name)?;
+    copy_from_heap(station, bytes, &file)?;
+    Ok(file)
+}
+
+fn empty_memory_file(name: &OsStr) -> Result<File> {
     // `memfd_create` rejects names of more than 249 bytes, so stay well below that.
     let name = &name.as_bytes()[..name.len().min(200)];
     // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
     let create = |flags| memfd_create(name, MemfdFlags::CLOEXEC | flags);
     let created = create(MemfdFlags::EXEC).or_else(|_| create(MemfdFlags::empty()));
-    let mut file = File::from(created.map_err(host_error)?);
+    Ok(created.map_err(host_error)?.into())
+}
+
+fn copy_from_heap(station: &mut Station, bytes: Ptr<[u8]>, mut file: &File) -> Result<()> {
     for chunk in station.read_chunks(bytes) {
         file.write_all(&chunk.map_err(host_error)?)
             .map_err(host_error)?;
     }
-    Ok(file)
+    Ok(())
 }

@@ -359,8 +359,9 @@ impl Checkpointer {
     /// Completes a checkpoint whose program pages have been uploaded: frees the stored pages that
     /// the program no longer has, uploads the `state` and the page map, syncs the program's files,
     /// commits, and runs `on_commit`. Fails with `NotStored` if the checkpoint has been abandoned.
-    fn commit(&mut self, state: State) -> Result<(), CheckpointError> {
+    fn commit(&mut self, mut state: State) -> Result<(), CheckpointError> {
         self.writer.free_unused_pages(&state.index.pages)?;
+        state.index.summarize_code(&self.writer.map.digests);
         self.writer.send_metadata(&state)?;
         // The program's files must be durable before a checkpoint that relies on them is.
         self.unsynced_files.sync().map_err(Error::from)?;

@@ -61,7 +61,7 @@ impl DelegatingSource for Source<'_> {
             extents,
             base,
             is_last: remaining == 0,
-            digests: self.map.digests.split_off(&RangeSet::default()),
+            digests: self.map.digests.hasher().into(),
         })?)
     }
 
@@ -94,9 +94,10 @@ impl NodeLoader {
             _ => template.for_loads(order.checkpoint).map_err(host_error)?,
         };
 
+        let numbers = order.extents.iter().map(|(numbers, _)| numbers.clone());
+        store.request(&Vec::from_iter(numbers));
         let mut addresses = BTreeMap::new();
         for (numbers, start) in &order.extents {
-            store.request(numbers);
             let starts = (*start..).step_by(PAGE_BYTES as usize);
             addresses.extend(numbers.clone().zip(starts));
         }

@@ -17,7 +17,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use plurix::checkpoint::CheckpointStore;
 use plurix::envelope::Format;
-use plurix_checkpointer::{Error, Loader, PAGE_BYTES, PageSource, RangeSet, Result};
+use plurix_checkpointer::{Digests, Error, Loader, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::Serialize;
 
 use super::page_map::{MAP_ADDRESS, PageMap, STATE_ADDRESS};
@@ -25,7 +25,7 @@ use crate::{CompanionError, host_error, lock};
 
 /// The format of the page map and of the state, which includes the image and the inventory. Raise
 /// the version when any of their types changes.
-pub(super) const FORMAT: Format = Format::new("process checkpoint", 18);
+pub(super) const FORMAT: Format = Format::new("process checkpoint", 19);
 
 /// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
 type Length = [u8; 8];
@@ -44,7 +44,7 @@ impl Source<'_> {
     /// that receives the pages never has to read them.
     pub(super) fn load_with(&mut self, loader: &mut Loader) -> Result<()> {
         let hasher = self.map.digests.hasher();
-        let loaded = Mutex::new(self.map.digests.split_off(&RangeSet::default()));
+        let loaded = Mutex::new(Digests::from(hasher));
         loader.run(&mut Unhashed(self), &|addresses, contents| {
             let digests = hasher.digests_at(addresses, contents);
             lock(&loaded).extend(digests);
@@ -70,7 +70,7 @@ impl Source<'_> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         let mut missing = bytes.len() as u64;
         if missing > 0 {
-            self.request(range.clone())?;
+            self.request(&range.clone().into())?;
         }
         while missing > 0 {
             for (part, contents) in self.receive(&[])? {
@@ -85,14 +85,16 @@ impl Source<'_> {
 }
 
 impl PageSource for Source<'_> {
-    fn request(&mut self, range: Range<u64>) -> Result<()> {
+    fn request(&mut self, pages: &RangeSet) -> Result<()> {
         let lost = || host_error(CompanionError::Lost("a page of the checkpoint"));
-        let numbers = self.map.locate(range).ok_or_else(lost)?.into_iter();
-        // Consecutive chunks usually have consecutive numbers, and one large load is cheaper.
-        let numbers = RangeSet::from_iter(numbers.map(|it| it.start.into()..it.end.into()));
-        for range in numbers.iter() {
-            self.store.request(&(range.start as u32..range.end as u32));
+        // The set merges the numbers of consecutive chunks, and one large load is cheaper.
+        let mut numbers = RangeSet::default();
+        for range in pages.iter() {
+            let located = self.map.locate(range).ok_or_else(lost)?.into_iter();
+            numbers.extend(located.map(|it| it.start.into()..it.end.into()));
         }
+        let numbers = Vec::from_iter(numbers.iter().map(|it| it.start as u32..it.end as u32));
+        self.store.request(&numbers);
         Ok(())
     }
 
@@ -110,8 +112,8 @@ impl PageSource for Source<'_> {
 }
 
 impl PageSource for Unhashed<'_, '_> {
-    fn request(&mut self, range: Range<u64>) -> Result<()> {
-        self.0.request(range)
+    fn request(&mut self, pages: &RangeSet) -> Result<()> {
+        self.0.request(pages)
     }
 
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {

@@ -32,9 +32,9 @@ pub(super) enum Execution {
     Restart,
 }
 
-/// Assembles what is needed to start or restore `program`: fetches its executable from `bundle`,
-/// and creates its standard streams. `saved` is the checkpoint's state for a restore, and `home` is
-/// set if the program's threads may run on several stations.
+/// Assembles what is needed to start or restore `program`, and creates its standard streams. The
+/// executable is empty until [`Bundle::fetch_executable`] fills it. `saved` is the checkpoint's
+/// state for a restore, and `home` is set if the program's threads may run on several stations.
 ///
 /// Also returns this process's ends of the two output streams, which must stay open.
 pub(super) fn prepare(
@@ -56,7 +56,7 @@ pub(super) fn prepare(
         program.path = script.interpreter.clone().into();
         program.arguments.splice(..1, script.command.clone());
     }
-    let executable = bundle.fetch_executable(&mut shared.heap.station(), &program.path)?;
+    let executable = bundle.create_executable(&program.path)?;
 
     let manifest = &bundle.manifest;
     let stdin = create_stdin(shared, &manifest.input, program.input, saved)?;

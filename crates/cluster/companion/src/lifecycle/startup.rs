@@ -12,20 +12,21 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use plurix::checkpoint::CheckpointStore;
 use plurix::{Station, Transfer};
 use plurix_checkpointer::distributed::{Home, HomeOptions};
 use plurix_checkpointer::{
-    Error, Files, Host as _, Launch, Loader, Namespaces, ProcessTree, Result, Root, roll_back_files,
+    Digests, Error, Files, History, Host as _, Launch, Loader, Namespaces, PageSource, ProcessTree,
+    ReadAhead, Result, Root, roll_back_files,
 };
 use plurix_jobs::Job;
 use plurix_jobs::unmodified::{Program, UnmodifiedState, tag};
 
 use super::launch;
 use crate::bundle::Bundle;
-use crate::checkpoint::{Checkpoint, CheckpointThread, Checkpointer, Source};
+use crate::checkpoint::{Checkpoint, CheckpointThread, Checkpointer, Source, State};
 use crate::failure::{Stage, fail, spawn};
 use crate::file_settings::FileSettings;
 use crate::job_heap::JobHeap;
@@ -33,7 +34,7 @@ use crate::shared_state::Shared;
 use crate::streams::output_queue::Output;
 use crate::tracer_host::JobHost;
 use crate::tracer_thread::TracerThread;
-use crate::{blocked_signals, client, host_error, node_connections, streams};
+use crate::{blocked_signals, client, host_error, lock, node_connections, streams};
 
 /// A job as a new companion has found it.
 pub(super) struct Startup {
@@ -115,7 +116,7 @@ impl Startup {
         }
     }
 
-    /// Fetches the program's executable, and creates its standard streams. Also returns the
+    /// Creates the program's standard streams, and the file for its executable. Also returns the
     /// companion's ends of the output streams, which must stay open.
     pub(super) fn prepare_launch(
         &mut self,
@@ -132,9 +133,9 @@ impl Startup {
         )
     }
 
-    /// Rolls the program's files back, and restores the program from the latest checkpoint, or
-    /// starts it if there is none. A restored program may run before all its pages have arrived;
-    /// the returned loader then fetches the rest.
+    /// Fetches the program's executable, and rolls its files back. Then restores the program from
+    /// the latest checkpoint, or starts it if there is none. A restored program may run before all
+    /// its pages have arrived; the returned loader then fetches the rest.
     pub(super) fn start_program(
         &mut self,
         namespaces: Namespaces,
@@ -147,14 +148,28 @@ impl Startup {
         spawn("plurix-watchdog", move || shared.watchdog.run(&shared.heap))?;
         self.host.shared.watchdog.start_wait();
 
-        let files = self.prepare_files(launch)?;
+        // With the job's id and the end of its undo log, the rollback can detect a heap that is
+        // older than the files, and so lacks undo records.
+        let history = client::history(&self.job, &self.state);
         let (tree, loader) = if let Some(Checkpoint { map, state }) = &mut self.latest {
-            // Re-create the processes from the image, with the saved pages from the store.
+            let State { image, index, .. } = &*state;
+            let mut code_digests = Digests::from(map.digests.hasher());
             let store = &mut self.store;
-            let source = &mut Source { store, map };
-            let image = &state.image;
-            image.restore(namespaces, launch, files, &state.index, source)?
+            let source = Mutex::new(ReadAhead::new(Source { store, map }));
+            let (files, code) = read_ahead_during(&source, state, || {
+                let checkpoint = Some((&*state, &source as _));
+                let files = prepare_files(&mut self.host, launch, history, checkpoint)?;
+                Ok((files, index.find_identical_code(&mut code_digests)))
+            })?;
+
+            // Re-create the processes from the image, with the saved pages from the store.
+            let restored =
+                image.restore(namespaces, launch, files, index, &mut *lock(&source), code)?;
+            drop(source);
+            map.digests.merge(code_digests);
+            restored
         } else {
+            let files = prepare_files(&mut self.host, launch, history, None)?;
             (self.start_from_beginning(namespaces, launch, files)?, None)
         };
         for warning in tree.warnings() {
@@ -203,43 +218,6 @@ impl Startup {
             self.host.warn(warning);
         }
         Ok(())
-    }
-
-    /// Undoes the program's changes to files since the latest checkpoint, or since the start of the
-    /// job if there is none. Adds the files on standard output and standard error to `launch`.
-    /// Returns the state with which further changes are recorded.
-    fn prepare_files(&mut self, launch: &mut Launch) -> Result<Files> {
-        let (settings, outputs) = open_outputs(&self.host.shared.heap)?;
-        // With the job's id and the end of its undo log, the rollback can detect a heap that is
-        // older than the files, and so lacks undo records.
-        let job_id_and_log_end = client::history(&self.job, &self.state);
-        let root = open_root(&mut self.host)?
-            .with_outputs(outputs)?
-            .with_history(job_id_and_log_end);
-
-        let files = self.roll_back(root, &settings, &launch.environment)?;
-
-        let saved = self.latest.as_ref().map(|latest| &latest.state);
-        launch::pass_outputs(launch, &settings, files.root(), saved).map_err(host_error)?;
-        Ok(files)
-    }
-
-    /// Rolls the program's files back to the latest checkpoint, or to the start of the job. The
-    /// program's `environment` names its temporary directories.
-    fn roll_back(
-        &mut self,
-        root: Root,
-        settings: &FileSettings,
-        environment: &[OsString],
-    ) -> Result<Files> {
-        let undo_log = Arc::clone(&self.host.shared);
-        let Some(Checkpoint { map, state }) = &mut self.latest else {
-            return roll_back_files(root, undo_log, &settings.policy, None, environment);
-        };
-        let store = &mut self.store;
-        let mut saved_pages = Source { store, map };
-        let checkpoint = Some((&state.image, &mut saved_pages as _));
-        roll_back_files(root, undo_log, &settings.policy, checkpoint, environment)
     }
 
     /// Completes the restore of a program that is larger than this host. Otherwise does nothing.
@@ -314,6 +292,49 @@ impl Startup {
         blocked_signals::watch(tracer.clone())?;
         Ok(self.host)
     }
+}
+
+/// Undoes the program's changes to files since `checkpoint`, or since the start of the job if that
+/// is `None`. Completes `launch` with the executable, and with the files on standard output and
+/// standard error. Returns the state with which further changes are recorded.
+fn prepare_files(
+    host: &mut JobHost,
+    launch: &mut Launch,
+    history: History,
+    checkpoint: Option<(&State, &Mutex<dyn PageSource + '_>)>,
+) -> Result<Files> {
+    let heap = &host.shared.heap;
+    (host.bundle).fetch_executable(&mut heap.station(), &launch.executable)?;
+    let (settings, outputs) = open_outputs(heap)?;
+    let root = open_root(host)?
+        .with_outputs(outputs)?
+        .with_history(history);
+
+    let undo_log = Arc::clone(&host.shared);
+    let image = checkpoint.map(|(state, pages)| (&state.image, pages));
+    let files = roll_back_files(root, undo_log, &settings.policy, image, &launch.environment)?;
+
+    let saved = checkpoint.map(|(state, _)| state);
+    launch::pass_outputs(launch, &settings, files.root(), saved).map_err(host_error)?;
+    Ok(files)
+}
+
+/// Calls `work`, while another thread has `source` fetch the first pages that the restore of
+/// `state` needs. Returns when both are done.
+///
+/// The restore must not begin earlier. Reading starts threads, which could take the ids that the
+/// restore has chosen for the program's processes.
+fn read_ahead_during<T>(
+    source: &Mutex<ReadAhead<Source<'_>>>,
+    state: &State,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    std::thread::scope(|scope| {
+        let read = || lock(source).fill(&state.image.pages_loaded_first(&state.index));
+        let builder = std::thread::Builder::new().name("plurix-read".to_owned());
+        builder.spawn_scoped(scope, read).map_err(host_error)?;
+        work()
+    })
 }
 
 /// Shows in the cluster's status that `checkpoint` is about to be restored, or, with `None`, that

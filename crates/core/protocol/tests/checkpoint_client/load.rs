@@ -2,7 +2,7 @@
 
 use plurix_protocol::Time;
 use plurix_protocol::team::CheckpointCommand::{Close, Connect, Loaded, SendToStore, Unavailable};
-use plurix_protocol::team::{CheckpointClient, CheckpointCommand, LinkId};
+use plurix_protocol::team::{CheckpointClient, CheckpointCommand, CheckpointRequest, LinkId};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::shards::{StoreRequest, StoreResponse};
 use plurix_wire::message::team_checkpoint::{TeamCheckpointError, TeamCheckpointRequest};
@@ -55,6 +55,21 @@ fn a_small_load_does_not_queue_behind_a_large_one() {
     assert_eq!(drain(&mut client).pop(), Some(read(LINKS[0], 10, 200)));
     client.submit(load(250, 2));
     assert_eq!(drain(&mut client).pop(), Some(read(LINKS[1], 250, 2)));
+}
+
+#[test]
+fn ranges_that_are_requested_together_share_a_read() {
+    let mut client = connected(settings());
+    client.submit(load(10, 1));
+    receive(&mut client, located("a", true));
+    drain(&mut client);
+
+    let (checkpoint, ranges) = (BASE, vec![range(8, 4), range(20, 1), range(299, 2)]);
+    client.submit(CheckpointRequest::Load { checkpoint, ranges });
+    let stored = vec![range(10, 2), range(20, 1), range(299, 1)];
+    let read = SendToStore(LINKS[0], StoreRequest::Read(shard(), stored));
+    let zeros = [pages(8, 2), pages(300, 1)].map(Loaded);
+    assert_eq!(drain(&mut client), [&zeros[..], &[read]].concat());
 }
 
 #[test]

@@ -112,7 +112,8 @@ fn upload(ordinal: u32) -> CheckpointRequest {
 
 fn load(first: u32, count: u32) -> CheckpointRequest {
     let (checkpoint, range) = (BASE, range(first, count));
-    CheckpointRequest::Load { checkpoint, range }
+    let ranges = vec![range];
+    CheckpointRequest::Load { checkpoint, ranges }
 }
 
 fn placed(ordinal: u32, stores: &str) -> TeamCheckpointResponse {

@@ -213,9 +213,11 @@ impl CheckpointStore {
         self.scheduler.take_warning()
     }
 
-    /// Starts to load `pages` of the latest checkpoint.
-    pub fn request(&mut self, pages: &Range<u32>) {
-        self.client.machine.submit(self.chain.load(to_pages(pages)));
+    /// Starts to load `pages` of the latest checkpoint. Ranges that are requested together share
+    /// reads from the disk.
+    pub fn request(&mut self, pages: &[Range<u32>]) {
+        let ranges = pages.iter().map(to_pages).collect();
+        self.client.machine.submit(self.chain.load(ranges));
     }
 
     /// Waits until requested pages have arrived, or until one of `wake` is readable.

@@ -22,7 +22,7 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 pub(crate) use lock_files::warn_of_held_lock_files;
 use plurix_undo::{Checkpoint, Policy, Recorder};
@@ -35,7 +35,7 @@ use crate::container::Containers;
 use crate::image::{Mapping, Mappings};
 use crate::procfs::{self, Vma};
 use crate::sys::ptrace::Syscall;
-use crate::sys::{Pid, namespaces};
+use crate::sys::{self, Pid, namespaces};
 use crate::tracer::{FileRights, Tracee};
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use caller::{SameRights, Thread};
@@ -71,7 +71,7 @@ impl FileCalls {
         flags.set(OFlags::NOFOLLOW, watches_link_itself);
         // If the path cannot be opened, the program's call fails too, and creates no watch.
         if let Some(path) = reachable_path(tracee, libc::AT_FDCWD, path_address)
-            && let Ok(file) = crate::sys::open(path, flags)
+            && let Ok(file) = sys::open(path, flags)
         {
             self.note_watched(&file);
         }
@@ -120,7 +120,7 @@ fn is_peer_this_process(tracee: Tracee, socket: i32) -> bool {
         return false;
     };
     let option = (libc::SOL_SOCKET, libc::SO_PEERCRED);
-    let peer_pid = crate::sys::socket::option(duplicate, option, PID_BYTES);
+    let peer_pid = sys::socket::option(duplicate, option, PID_BYTES);
     peer_pid.is_ok_and(|it| it == std::process::id().to_ne_bytes())
 }
 
@@ -130,11 +130,13 @@ fn is_peer_this_process(tracee: Tracee, socket: i32) -> bool {
 /// This adapts a checkpoint's image and pages to [`Files::roll_back`], which does the work. `root`
 /// is the job's working directory, and `host` stores the undo log. `policy` says how to treat files
 /// that other processes use too. The program's `environment` names its temporary directories.
+///
+/// The checkpoint's pages are locked only while they are needed, which is rare.
 pub fn roll_back_files(
     root: Root,
     host: Arc<dyn plurix_undo::Host>,
     policy: &Policy,
-    checkpoint: Option<(&Image, &mut dyn PageSource)>,
+    checkpoint: Option<(&Image, &Mutex<dyn PageSource + '_>)>,
     environment: &[OsString],
 ) -> Result<Files> {
     // The rollback may have to re-create a directory whose parent is read-only. It then creates the
@@ -150,10 +152,14 @@ pub fn roll_back_files(
         // The checkpoint stores the contents of some files as pages. The rollback calls this with
         // the `pages` that it needs, and receives their bytes through `write`.
         pages: &mut |pages, write| {
-            Ok(memory::load(source, pages, |range, bytes| {
-                write(range, bytes);
-                Ok(())
-            })?)
+            Ok(memory::load(
+                &mut *sys::lock(source),
+                pages,
+                |range, bytes| {
+                    write(range, bytes);
+                    Ok(())
+                },
+            )?)
         },
     };
 
@@ -193,7 +199,7 @@ pub(crate) fn open_mapped(recorder: &Recorder, tracee: Tracee, vma: &Vma) -> Opt
     let paths = [vma.name.clone(), in_container]
         .into_iter()
         .chain(recorder.other_path(vma.inode));
-    let mut files = paths.filter_map(|it| crate::sys::open(it, rustix::fs::OFlags::PATH).ok());
+    let mut files = paths.filter_map(|it| sys::open(it, rustix::fs::OFlags::PATH).ok());
     // A name may lead to another file by now, so compare the inodes.
     files.find(|file| file.metadata().is_ok_and(|it| it.ino() == vma.inode))
 }

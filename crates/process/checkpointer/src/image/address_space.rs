@@ -22,26 +22,24 @@ use std::fs::File;
 use std::io::Write as _;
 use std::ops::Range;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::sync::Arc;
 
 use libc::*;
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::mapping_attributes::{self, MAPPINGS_PER_BATCH};
+use super::object_files::{ObjectFiles, load_files, object_with_file};
 use super::{Channel, Image, Mapping, ProcessImage, Thread, mappings};
+use crate::RangeSet;
 use crate::arch::{ADDRESS_END, TABLE_BYTES};
 use crate::distributed::Unloaded;
 use crate::error::{Context as _, Result};
 use crate::memory::{
-    self, LazySpace, Loader, ObjectId, PageIndex, PageSource, Shifted, create_userfault,
+    self, IdenticalCode, LazySpace, Loader, PageIndex, PageSource, Shifted, create_userfault,
     relative_to, shift, whole_pages,
 };
 use crate::sys::ipc::Attachment;
 use crate::tracer::translation::restored as restored_id;
 use crate::tracer::{Batch, RESERVED, Target, Tracee};
-use crate::{RangeSet, procfs};
 
 /// A mapping with at least this many stored bytes is loaded while the program runs.
 const LAZY_BYTES_MIN: u64 = 4 << 20;
@@ -53,26 +51,14 @@ pub(super) struct MemoryRestorer<'a> {
     index: &'a PageIndex,
     source: &'a mut dyn PageSource,
     unnamed: &'a [(usize, File)],
+    objects: ObjectFiles<'a>,
     staging_area: Range<u64>,
     /// The staging address of each range of a pool, by the range's address in the checkpoint.
     staging_addresses: BTreeMap<u64, u64>,
-    /// The objects that have mappings which remain to be created.
-    pending_objects: BTreeMap<&'a ObjectId, PendingObject>,
-    /// The addresses of the objects, by the ids of their in-memory files.
-    created_objects: BTreeMap<ObjectId, Range<u64>>,
     /// The pages that are [left out](Self::choose_unloaded_pages).
     unloaded: Option<Unloaded>,
     /// The mappings that are loaded while the program runs.
     lazy_spaces: Vec<LazySpace>,
-}
-
-/// Code or shared memory, which is restored as an in-memory file.
-#[derive(Default)]
-struct PendingObject {
-    /// Number of mappings that remain to be created.
-    remaining_mappings: usize,
-    /// The file, once the first mapping has needed it.
-    file: Option<Arc<File>>,
 }
 
 impl<'a> MemoryRestorer<'a> {
@@ -81,12 +67,13 @@ impl<'a> MemoryRestorer<'a> {
     /// (private pages that are shared since a `fork`).
     ///
     /// `process` is the job's first, still empty process, from which the others inherit the pools.
-    /// `index` lists the stored pages, and `source` provides their contents.
+    /// `index` lists the stored pages, and `source` provides those that `identical_code` lacks.
     pub(super) fn new(
         image: &'a Image,
         index: &'a PageIndex,
         source: &'a mut dyn PageSource,
         unnamed: &'a [(usize, File)],
+        identical_code: IdenticalCode,
         process: &mut Target<'_>,
     ) -> Result<Self> {
         let mut restorer = Self {
@@ -94,24 +81,14 @@ impl<'a> MemoryRestorer<'a> {
             index,
             source,
             unnamed,
+            objects: ObjectFiles::new(image, index, identical_code),
             staging_area: 0..0,
             staging_addresses: BTreeMap::new(),
-            pending_objects: BTreeMap::new(),
-            created_objects: BTreeMap::new(),
             unloaded: None,
             lazy_spaces: Vec::new(),
         };
-        // Count the mappings of each library or shared memory object, so that its file can be
-        // closed after the last one.
-        for id in image.mappings().filter_map(Mapping::object) {
-            let pending = restorer.pending_objects.entry(id).or_default();
-            pending.remaining_mappings += 1;
-        }
-
-        for (file_number, file) in unnamed {
-            let base = memory::file_address(*file_number);
-            restorer.load_file(file, base)?;
-        }
+        let with_base = |(index, file): &'a (usize, File)| (memory::file_address(*index), file);
+        load_files(index, restorer.source, unnamed.iter().map(with_base))?;
         restorer.load_segments()?;
         restorer.load_pools(process)?;
         Ok(restorer)
@@ -158,14 +135,15 @@ impl<'a> MemoryRestorer<'a> {
     }
 
     /// Ends the restore of memory. Returns the page index for the next checkpoint, in which the new
-    /// process ids and the new in-memory files replace the saved ones. Also returns the pages that
+    /// process ids and the new files replace the saved ones. Also returns the pages that
     /// were left out because this host lacks the room.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
         // `spaces` locates the pages of each process. `restored_id` maps a saved id to the new one.
         let saved_spaces = self.index.spaces.iter();
         let spaces = saved_spaces.map(|(pid, space)| (restored_id(*pid), space.clone()));
         let index = PageIndex {
-            objects: self.created_objects,
+            objects: self.objects.into_addresses(),
+            code_digests: BTreeMap::new(),
             spaces: spaces.collect(),
             ..self.index.clone()
         };
@@ -190,19 +168,6 @@ impl<'a> MemoryRestorer<'a> {
             })?;
         }
         Ok(())
-    }
-
-    /// Writes the stored contents into `file`, which already has its final size. The checkpoint
-    /// stores the byte at offset `n` of the file at the address `base + n`.
-    fn load_file(&mut self, file: &File, base: u64) -> Result<()> {
-        let size = file.metadata().context(ACTION)?.len();
-        let pages = self.index.pages.within(whole_pages(base..base + size));
-        memory::load(self.source, &pages.collect(), |range, bytes| {
-            let offset = range.start - base;
-            // The last page may extend beyond the end of the file.
-            let length = bytes.len().min((size - offset) as usize);
-            file.write_all_at(&bytes[..length], offset)
-        })
     }
 
     /// Returns the checkpoint addresses of `mapping` in the pool of the family of `saved`, or
@@ -304,12 +269,16 @@ impl<'a> MemoryRestorer<'a> {
         // keys, which must exist before a mapping can use them.
         mapping_attributes::restore_registrations(process, &mut batch);
         for mappings in saved.mappings.chunks(MAPPINGS_PER_BATCH) {
+            let mut passed = None;
             for mapping in mappings {
                 let is_already_mapped = self.pool_range(saved, mapping).is_some();
                 if !is_already_mapped {
-                    // Send the mapped file, if any, to the process, which needs it for `mmap`.
                     let descriptor = match self.open_backing(mapping, process)? {
-                        Some(file) => Some(channel.pass(process, &mut batch, file.as_fd())?),
+                        Some(file) => {
+                            let earlier = passed.take();
+                            let new = PassedFile::new(file, earlier, process, &mut batch, channel)?;
+                            Some(passed.insert(new).descriptor)
+                        }
                         None => None,
                     };
                     mapping.map(&mut batch, descriptor);
@@ -319,21 +288,24 @@ impl<'a> MemoryRestorer<'a> {
                     .attributes
                     .restore_placement(&mut batch, mapping.span());
             }
+            if let Some(file) = passed {
+                file.close(&mut batch);
+            }
             process.run(&mut std::mem::take(&mut batch))?;
         }
         Ok(())
     }
 
-    /// Opens the file behind `mapping`: a memfd for code or shared memory, or else the mapped file
-    /// itself. Anonymous memory and System V segments have none.
+    /// Opens the file behind `mapping`: the replacement of code or shared memory, or else the
+    /// mapped file itself. Anonymous memory and System V segments have none.
     fn open_backing(
         &mut self,
         mapping: &'a Mapping,
         process: &mut Target<'_>,
     ) -> Result<Option<Arc<File>>> {
-        match mapping.object() {
-            Some(id) if mapping.segment().is_none() => Ok(Some(self.open_object(id, process)?)),
-            _ => Ok(mapping.open(process, self.unnamed)?.map(Arc::new)),
+        match object_with_file(mapping) {
+            Some(id) => Ok(Some(self.objects.open(id, self.source, process.code)?)),
+            None => Ok(mapping.open(process, self.unnamed)?.map(Arc::new)),
         }
     }
 
@@ -374,50 +346,6 @@ impl<'a> MemoryRestorer<'a> {
         run_in_batches(process, &calls)
     }
 
-    /// Returns the in-memory file for one more mapping of object `id`, which is a code file or
-    /// shared memory. The first call creates the file. The restorer retains it only until the last
-    /// mapping, because a job may have more objects than the limit on open files permits.
-    fn open_object(&mut self, id: &'a ObjectId, process: &mut Target<'_>) -> Result<Arc<File>> {
-        let pending = self.pending_objects.remove(id).unwrap_or_default();
-        let file = match pending.file {
-            Some(file) => file,
-            None => self.create_object(id, process)?,
-        };
-        let is_needed_again = pending.remaining_mappings > 1;
-        if is_needed_again {
-            let rest = PendingObject {
-                remaining_mappings: pending.remaining_mappings - 1,
-                file: Some(Arc::clone(&file)),
-            };
-            self.pending_objects.insert(id, rest);
-        }
-        Ok(file)
-    }
-
-    /// Creates a memfd with the stored pages of object `id`, which is a code file or shared memory.
-    /// The memfd has another inode than the original, so its id is recorded, by which the next
-    /// checkpoint recognizes the object.
-    fn create_object(&mut self, id: &ObjectId, process: &mut Target<'_>) -> Result<Arc<File>> {
-        let addresses = &self.index.objects[id];
-        let file = memfd_create(memfd_name(id), MemfdFlags::CLOEXEC).context(ACTION)?;
-        let file = Arc::new(File::from(file));
-        file.set_len(addresses.end - addresses.start)
-            .context(ACTION)?;
-        self.load_file(&file, addresses.start)?;
-
-        let new_id = id.of_copy(&file).context(ACTION)?;
-        self.created_objects
-            .insert(new_id.clone(), addresses.clone());
-        // Checkpoints read code from the open files in `process.code`. Add the memfd, which they
-        // could not open by name. Shared memory, whose id has no name, is read through its mappings
-        // instead.
-        let is_code = !new_id.name.is_empty();
-        if is_code {
-            process.code.insert(new_id, Arc::clone(&file));
-        }
-        Ok(file)
-    }
-
     /// Writes the stored private pages of `saved` into `process`. If possible, its large anonymous
     /// mappings are instead added to `self.lazy_spaces`, to be loaded while the program runs.
     fn load_pages(&mut self, saved: &ProcessImage, process: &mut Target<'_>) -> Result<()> {
@@ -456,6 +384,37 @@ impl<'a> MemoryRestorer<'a> {
             Some(unloaded) if unloaded.base == base => stored.difference(&unloaded.pages),
             _ => stored,
         }
+    }
+}
+
+/// A file that a process has received in order to map it.
+struct PassedFile {
+    file: Arc<File>,
+    /// Its descriptor in the process.
+    descriptor: u64,
+}
+
+impl PassedFile {
+    /// Gives `process` the `file` instead of the `earlier` one, unless both are the same. Passing
+    /// a file runs `batch`, so it is worth avoiding for the consecutive mappings of a library.
+    fn new(
+        file: Arc<File>,
+        earlier: Option<Self>,
+        process: &mut Target<'_>,
+        batch: &mut Batch,
+        channel: &Channel,
+    ) -> Result<Self> {
+        match earlier {
+            Some(earlier) if Arc::ptr_eq(&earlier.file, &file) => return Ok(earlier),
+            Some(earlier) => earlier.close(batch),
+            None => {}
+        }
+        let descriptor = channel.pass(process, batch, file.as_fd())?;
+        Ok(Self { file, descriptor })
+    }
+
+    fn close(self, batch: &mut Batch) {
+        batch.call(ACTION, SYS_close, &[self.descriptor]);
     }
 }
 
@@ -511,20 +470,6 @@ fn staging_address(staged: &BTreeMap<u64, u64>, address: u64) -> u64 {
     range.map_or(0, |(start, staged_at)| staged_at + (address - start))
 }
 
-/// Returns the name for the memfd that replaces a mapped code file or shared memory in a restore.
-/// It is the original's file name, if any, so that `/proc/PID/maps` still shows what is mapped.
-fn memfd_name(id: &ObjectId) -> &[u8] {
-    const NAME_BYTES_MAX: usize = 200;
-    let path = Path::new(&id.name);
-    let Some(name) = procfs::strip_deleted(path).unwrap_or(path).file_name() else {
-        return b"plurix-shared";
-    };
-    let name = name.as_encoded_bytes();
-    // After an earlier restore, the original is already a memfd. Do not repeat the prefix.
-    let name = name.strip_prefix(b"memfd:").unwrap_or(name);
-    &name[..name.len().min(NAME_BYTES_MAX)]
-}
-
 /// Fetches `pages` from `source`, and writes them into `process`, which has `mappings`.
 fn write_pages(
     mappings: &[Mapping],
@@ -562,6 +507,31 @@ fn lazy_ranges(mappings: &[Mapping], pages: &RangeSet) -> Vec<Range<u64>> {
         .map(|mapping| mapping.range.clone())
         .filter(|range| stored_bytes(range) >= LAZY_BYTES_MIN)
         .collect()
+}
+
+impl Image {
+    /// Returns the pages in `index` that a restore probably loads before the program continues:
+    /// those of its processes and their code, without large mappings and files that it may reuse.
+    #[must_use]
+    pub fn pages_loaded_first(&self, index: &PageIndex) -> RangeSet {
+        let mut pages = RangeSet::from_iter(index.pages.within(0..memory::file_address(0)));
+        for saved in &self.processes {
+            let Some(space) = index.spaces.get(&saved.pid()) else {
+                // The restore reports this inconsistency.
+                continue;
+            };
+            let stored = RangeSet::from_iter(relative_to(&index.pages, space.base));
+            for range in lazy_ranges(&saved.mappings, &stored) {
+                pages.remove(shift(range, space.base));
+            }
+        }
+        for (id, addresses) in &index.objects {
+            if index.code_digests.contains_key(id) {
+                pages.remove(whole_pages(addresses.clone()));
+            }
+        }
+        pages
+    }
 }
 
 impl ProcessImage {

@@ -49,6 +49,7 @@ mod limits;
 mod mapping_attributes;
 mod mappings;
 mod memory_layout;
+mod object_files;
 mod open_files;
 mod proc_settings;
 mod resource;

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::error::{Context as _, Result};
 use crate::files::Files;
-use crate::memory::{Loader, PageIndex, PageSource};
+use crate::memory::{IdenticalCode, Loader, PageIndex, PageSource};
 use crate::sys::namespaces::Namespaces;
 use crate::tracer::translation::{self, restored as restored_id};
 use crate::tracer::{Batch, Launch, ProcessTree, Skeleton, Start, Target, set_limits};
@@ -38,9 +38,9 @@ impl Image {
     /// Re-creates the job's processes from this image, and resumes them unless they need more
     /// memory than `launch.room`.
     ///
-    /// `pages` lists the stored pages, and `source` provides their contents. `files` must have been
-    /// rolled back to this image. If a loader is returned, some pages are still missing, and the
-    /// caller must run the loader for the program to make progress.
+    /// `pages` lists the stored pages, and `source` provides their contents, except for the files
+    /// in `code`. `files` must have been rolled back to this image. If a loader is returned, some
+    /// pages are still missing, and the caller must run the loader for the program to continue.
     ///
     /// # Errors
     /// [`crate::Error::Incompatible`] if this host lacks a file or a feature that the program
@@ -52,6 +52,7 @@ impl Image {
         files: Files,
         pages: &PageIndex,
         source: &mut dyn PageSource,
+        code: IdenticalCode,
     ) -> Result<(ProcessTree, Option<Loader>)> {
         self.assert_consistent();
         self.assert_covered_by(pages);
@@ -70,8 +71,8 @@ impl Image {
 
         // `MemoryRestorer::new` loads the pages that several processes share, so that the forks of
         // the first process inherit them. Pages beyond `launch.room` are left to other hosts.
-        let mut memory =
-            MemoryRestorer::new(self, pages, source, &unnamed, &mut tree.target(tree.id()))?;
+        let first = &mut tree.target(tree.id());
+        let mut memory = MemoryRestorer::new(self, pages, source, &unnamed, code, first)?;
         memory.choose_unloaded_pages(launch.room);
 
         // Fork the other processes, and give each its own memory and threads.

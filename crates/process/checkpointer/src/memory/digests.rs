@@ -46,11 +46,11 @@ fn position(address: u64) -> (u64, usize) {
 }
 
 /// The hash of a page's contents.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(NonZeroU128);
 
 /// Computes the digests for one set of [`Digests`], on any thread.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct PageHasher {
     key: u64,
 }
@@ -83,6 +83,14 @@ impl PageHasher {
     }
 }
 
+impl From<PageHasher> for Digests {
+    /// Creates an empty set that accepts the results of `hasher`.
+    fn from(PageHasher { key }: PageHasher) -> Self {
+        let blocks = BTreeMap::new();
+        Self { blocks, key }
+    }
+}
+
 impl Extend<(u64, Digest)> for Digests {
     fn extend<I: IntoIterator<Item = (u64, Digest)>>(&mut self, pages: I) {
         for (address, digest) in pages {
@@ -102,6 +110,18 @@ impl Digests {
     pub(super) fn matches(&self, address: u64, page: &[u8]) -> bool {
         let (block, index) = position(address);
         (self.blocks.get(&block)).is_some_and(|it| it[index] == Some(self.hasher().digest(page).0))
+    }
+
+    /// Returns one digest for the contents of all `pages`, unless that of some page is unknown.
+    pub(super) fn summarize(&self, pages: &RangeSet) -> Option<Digest> {
+        let mut digests = Vec::new();
+        for in_block in pages.iter().flat_map(Pages::covering) {
+            let block = self.blocks.get(&in_block.block)?;
+            for (_, index) in in_block.addresses().map(position) {
+                digests.extend(block[index]?.get().to_le_bytes());
+            }
+        }
+        Some(self.hasher().digest(&digests))
     }
 
     /// Records the contents of the page at `address`. Returns whether they are new.

@@ -51,7 +51,7 @@ pub(crate) fn load(
             && let Some(block) = blocks.next()
         {
             bytes_in_flight += block.len();
-            block.iter().try_for_each(|range| source.request(range))?;
+            source.request(&block)?;
         }
         if bytes_in_flight == 0 {
             return Ok(());
@@ -65,7 +65,7 @@ pub(crate) fn load(
 }
 
 /// Returns how many of the `outstanding` bytes remain after `range` has arrived.
-fn still_outstanding(outstanding: u64, range: &Range<u64>) -> u64 {
+pub(super) fn still_outstanding(outstanding: u64, range: &Range<u64>) -> u64 {
     let rest = outstanding.checked_sub(range.end - range.start);
     rest.expect("memory invariant 5: a source delivers only requested pages")
 }
@@ -201,10 +201,11 @@ impl Loader {
     /// Requests the pages in `block` that have not been requested yet. If there are any,
     /// prefetching continues after the block, so that it follows the program's accesses.
     fn request(&mut self, source: &mut dyn PageSource, block: Range<u64>) -> Result<()> {
-        for range in self.unrequested.within(block.clone()) {
-            self.bytes_in_flight += range.end - range.start;
+        let pages = RangeSet::from_iter(self.unrequested.within(block.clone()));
+        if !pages.is_empty() {
+            self.bytes_in_flight += pages.len();
             self.cursor = block.end;
-            source.request(range)?;
+            source.request(&pages)?;
         }
         self.unrequested.remove(block);
         Ok(())

@@ -42,9 +42,9 @@ impl ObjectId {
         }
     }
 
-    /// Returns the id of the in-memory `file` that a restore has created to replace this mapped
-    /// object, so that later checkpoints recognize the copy in `/proc/PID/maps`.
-    pub(crate) fn of_copy(&self, file: &File) -> io::Result<Self> {
+    /// Returns the id of the `file` with which a restore replaces this mapped object, so that later
+    /// checkpoints recognize it in `/proc/PID/maps`.
+    pub(crate) fn of_replacement(&self, file: &File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         let path = fs::read_link(procfs::path_of(file))?;
         // The id of a code file includes its path, but that of most shared memory has an empty
@@ -98,7 +98,7 @@ impl CodeFiles {
         true
     }
 
-    /// Adds the in-memory copy that a restore has made of a file.
+    /// Adds the `file` with which a restore has replaced a code file.
     pub(crate) fn insert(&mut self, id: ObjectId, file: Arc<File>) {
         self.0.insert(id, file);
     }

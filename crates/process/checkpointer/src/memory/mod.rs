@@ -30,11 +30,13 @@
 
 mod digests;
 mod fork_snapshot;
+mod identical_code;
 mod lazy_loader;
 mod lazy_memory;
 mod mapped_files;
 mod mapped_objects;
 mod proc_pages;
+mod read_ahead;
 mod shared_holes;
 mod shared_page_pool;
 mod tracker;
@@ -58,12 +60,14 @@ use crate::tracer::{Batch, Events, Tracee};
 pub use digests::{Digest, Digests, PageHasher};
 pub use fork_snapshot::Snapshot;
 pub(crate) use fork_snapshot::SnapshotForks;
+pub use identical_code::IdenticalCode;
 pub use lazy_loader::Loader;
 pub(crate) use lazy_loader::load;
 pub(crate) use lazy_memory::{LazyMemory, LazyProcess, LazySpace, PendingFork};
 pub(crate) use mapped_objects::{CodeFiles, ObjectId};
 pub(crate) use plurix_undo::Epoch;
 pub(crate) use proc_pages::has_soft_dirty_bits;
+pub use read_ahead::ReadAhead;
 pub use tracker::Tracker;
 pub(crate) use write_tracking::tracking_userfault;
 
@@ -89,6 +93,8 @@ pub struct PageIndex {
     /// The first address of each family's pool.
     pub(crate) pools: BTreeMap<u64, u64>,
     pub(crate) objects: BTreeMap<ObjectId, Range<u64>>,
+    /// The digest of the stored pages of each object that a file of the host may replace.
+    pub(crate) code_digests: BTreeMap<ObjectId, Digest>,
 }
 
 /// Where a checkpoint has the private pages of one process.
@@ -225,8 +231,8 @@ pub(crate) fn file_position(address: u64) -> Option<(usize, u64)> {
 
 /// The pages of the checkpoint that is being restored.
 pub trait PageSource {
-    /// Starts to fetch the pages in `range`.
-    fn request(&mut self, range: Range<u64>) -> Result<()>;
+    /// Starts to fetch `pages`.
+    fn request(&mut self, pages: &RangeSet) -> Result<()>;
 
     /// Waits until requested pages have arrived, or until one of `wake` is readable. Returns ranges
     /// of pages with their contents, which are empty if the pages are zero.
@@ -238,9 +244,9 @@ pub trait PageSource {
 pub(crate) struct Shifted<'a>(pub(crate) &'a mut dyn PageSource, pub(crate) u64);
 
 impl PageSource for Shifted<'_> {
-    fn request(&mut self, range: Range<u64>) -> Result<()> {
+    fn request(&mut self, pages: &RangeSet) -> Result<()> {
         let Self(source, base) = self;
-        source.request(shift(range, *base))
+        source.request(&pages.iter().map(|range| shift(range, *base)).collect())
     }
 
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {

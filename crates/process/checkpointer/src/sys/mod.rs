@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) type Pid = i32;
 
 /// Locks `mutex`. Poisoning is irrelevant, because a panic ends the companion.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         thread::sleep(DEADLINE);
         exit(1, "the test has timed out")
     });
-    let (image, mut pages, entries): (Option<Image>, Pages, _) = match generation {
+    let (image, pages, entries): (Option<Image>, Pages, _) = match generation {
         0 => Default::default(),
         _ => postcard::from_bytes(&fs::read(SAVED)?)?,
     };
@@ -54,14 +54,17 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         job: 0,
         log_end: log.entries().len() as u64,
     });
-    let checkpoint = image.as_ref().map(|it| (it, &mut pages as _));
+    let pages = Mutex::new(pages);
+    let checkpoint = image.as_ref().map(|it| (it, &pages as _));
     let files = roll_back_files(root, log.clone(), &Policy::default(), checkpoint, &[])?;
+    let mut pages = pages.into_inner().unwrap();
     let (mut process, loader) = match image {
         None => (ProcessTree::start(namespaces, &launch, files)?, None),
         Some(image) => {
             replies.write_all(b".")?;
             let index = pages.needed.clone();
-            image.restore(namespaces, &launch, files, &index, &mut pages)?
+            let code = IdenticalCode::default();
+            image.restore(namespaces, &launch, files, &index, &mut pages, code)?
         }
     };
     if let Some(mut loader) = loader {
@@ -182,14 +185,14 @@ impl Pages {
 }
 
 impl PageSource for Pages {
-    fn request(&mut self, range: Range<u64>) -> Result<()> {
-        let is_large = range.end - range.start > 1 << 20;
+    fn request(&mut self, pages: &RangeSet) -> Result<()> {
+        let is_large = pages.len() > 1 << 20;
         let queue = if is_large {
             &mut self.prefetched
         } else {
             &mut self.requested
         };
-        queue.extend(range.step_by(PAGE_BYTES as usize));
+        queue.extend(pages.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize)));
         Ok(())
     }
 

@@ -171,8 +171,8 @@ impl Backups {
     }
 
     /// Takes over a backup directory of an earlier execution of the job, so that its space is
-    /// accounted for and eventually freed. `position` is that of its record in the log. Does
-    /// nothing if the directory no longer exists.
+    /// accounted for and eventually freed. `position` is a log position in its epoch. Does nothing
+    /// if the directory no longer exists.
     pub(crate) fn adopt(&self, root: &Root, location: Location, position: u64) {
         let Ok(directory) = BackupDirectory::open(root, location, position) else {
             return;
@@ -187,6 +187,16 @@ impl Backups {
 
     pub(crate) fn all(&self) -> Vec<Arc<BackupDirectory>> {
         lock(&self.directories).clone()
+    }
+
+    /// Returns the directories of the epochs before the log `position`, as the arguments of
+    /// [`adopt`](Self::adopt).
+    pub(crate) fn list_before(&self, position: u64) -> Vec<(u64, Location)> {
+        let directories = lock(&self.directories);
+        let earlier = directories.iter().filter(|it| it.position < position);
+        earlier
+            .map(|it| (it.position, it.location.clone()))
+            .collect()
     }
 
     /// Returns whether another process, such as `git clean`, has deleted a backup directory of the

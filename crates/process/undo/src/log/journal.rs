@@ -21,7 +21,7 @@ use bytes::Bytes;
 use plurix_wire::envelope::Format;
 use serde::{Deserialize, Serialize};
 
-use super::grant_table::{GrantTable, Header, RING_BYTES, slot};
+use super::grant_table::{GrantTable, Header, RING_BYTES};
 use super::record::{Lease, Record};
 use crate::error::Context as _;
 use crate::mutant::Mutant;
@@ -195,8 +195,7 @@ impl Journal {
     /// Writes what a killed execution could not: its queued records, the fast-path writes that its
     /// grants describe, and the end of its lease. Returns the new end of the log.
     fn complete_after_kill(&self) -> Result<u64> {
-        for index in 0..slot::COUNT {
-            let grant = self.table.slot(index);
+        for grant in self.table.touched_slots() {
             for event in grant.events() {
                 self.append(&Record::Object(grant.file(), event));
                 // `append` requires a sync whenever the ring buffer is half full.
@@ -206,10 +205,17 @@ impl Journal {
             grant.mark_unused();
         }
 
+        let has_recovered = lock(&self.queue).batches.iter().any(|it| !it.is_empty());
+
         // The job cannot have changed files after its last heartbeat expired, or after now.
         let alive_until = self.table.header(Header::AliveUntil).load(Acquire) as Time;
         self.append(&Record::Released(Some(alive_until.min(now()))));
-        self.sync()
+        // That record alone needs no sync. Without it, the lease ends at its recorded time.
+        if has_recovered {
+            self.sync()
+        } else {
+            self.send_queued()
+        }
     }
 
     /// Adds a record, which survives a kill from now on.
@@ -478,16 +484,20 @@ impl Journal {
 /// Returns the last entry of the log before a position, as [`Host::entry_before`] does.
 pub(crate) type EntryBefore<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 
-/// Passes all records of the undo log to `visit`, oldest first, each with the position of the log
-/// entry that contains it. `entry_before` fetches the last entry before a position.
+/// Passes the records of the undo log from position `start` on to `visit`, oldest first, each with
+/// the position of its log entry. `entry_before` fetches the last entry before a position.
 pub(crate) fn read(
     entry_before: &mut EntryBefore<'_>,
+    start: u64,
     mut visit: impl FnMut(u64, Record),
 ) -> Result<()> {
     // The host can only read the log backward, so collect all entries, starting with the last.
     let mut entries = Vec::new();
     let mut end = u64::MAX;
-    while let Some((position, entry)) = entry_before(end)? {
+    while end > start
+        && let Some((position, entry)) = entry_before(end)?
+        && position >= start
+    {
         end = position;
         entries.push((position, entry));
     }

@@ -4,6 +4,7 @@
 mod authorship;
 pub(crate) mod change_set;
 mod entry_changes;
+pub(crate) mod grant_slot;
 pub(crate) mod grant_table;
 pub(crate) mod journal;
 mod node;

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::write::Pattern;
 use crate::log::change_set::Node;
-use crate::log::grant_table::RANGES_MAX;
+use crate::log::grant_slot::RANGES_MAX;
 use crate::nfs::FileSystem;
 use crate::{RangeSet, slot};
 

@@ -26,7 +26,7 @@ use super::target::Target;
 use super::write::Pattern;
 use crate::access::open_as_owner;
 use crate::backup::Backups;
-use crate::log::grant_table::{Slot, SlotGuard};
+use crate::log::grant_slot::{Slot, SlotGuard};
 use crate::log::record::Event;
 use crate::nfs::FileSystem;
 use crate::{Error, FileId, Result, Root, Stat, procfs, slot};

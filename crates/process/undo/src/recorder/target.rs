@@ -8,7 +8,7 @@ use std::fs::File;
 use super::change_log::ChangeLog;
 use super::reservations::Reservation;
 use crate::log::change_set::NodeId;
-use crate::log::grant_table::SlotGuard;
+use crate::log::grant_slot::SlotGuard;
 use crate::log::record::{Change, ChangeKind, Event};
 use crate::nfs::FileSystem;
 use crate::output_files::Output;

@@ -17,26 +17,21 @@ pub(crate) struct Log {
     pub(crate) notes: Vec<Note>,
     /// What each rollback to the checkpoint has left in place.
     pub(super) leftovers: Vec<Leftovers>,
-    /// All backup directories, with the positions of their records.
-    pub(super) backups: Vec<(u64, Location)>,
+    /// The backup directories that were created after the checkpoint.
+    pub(super) backups: Vec<Location>,
 }
 
 impl Log {
     /// Reads the undo log that `host` stores, and collects the changes that a rollback to the
-    /// checkpoint at log position `start` must undo. Also collects all backup directories, and,
-    /// from `start` on, the notes and what earlier rollbacks have left in place.
+    /// checkpoint at log position `start` must undo. Also collects the backup directories and the
+    /// notes from `start` on, and what earlier rollbacks have left in place.
     pub(super) fn read(host: &dyn Host, start: u64) -> Result<Self> {
         let mut log = Self::default();
         let mut to_undo = Vec::<(u64, Record)>::new();
-        // The first closure fetches the stored log. The second gets each record, oldest first.
-        journal::read(&mut |end| host.entry_before(end), |position, record| {
-            // Backup directories from before `start` are collected too, because older checkpoints
-            // need them.
+        let entry_before = &mut |end| host.entry_before(end);
+        journal::read(entry_before, start, |position, record| {
             if let Record::BackupDirectory(location) = &record {
-                log.backups.push((position, location.clone()));
-            }
-            if position < start {
-                return;
+                log.backups.push(location.clone());
             }
             match record {
                 // Notes are facts that remain true after a rollback.

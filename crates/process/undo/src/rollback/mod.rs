@@ -144,7 +144,7 @@ impl Files {
         // Hand the updated inventory to `files`, as the basis of the next checkpoint.
         recovery.finish(&mut files, policy, &snapshot.catalog);
         files.restore_bookkeeping(snapshot);
-        files.adopt_log(log, snapshot.log_position)?;
+        files.adopt_log(log)?;
         files.check_reads_of_shared_logs(&snapshot.catalog)?;
 
         // Protect the files that can change or vanish without an intercepted call.
@@ -197,6 +197,11 @@ impl Files {
             self.former_paths.retain(|path| path != current);
         }
 
+        // Older checkpoints still need their backup directories.
+        for (position, directory) in snapshot.backups.iter().cloned() {
+            self.recorder.backups.adopt(&self.root, directory, position);
+        }
+
         let state = &mut *self.recorder.state();
         // An earlier rollback could not delete these directories. They count as absent until the
         // program repeats its `mkdir`.
@@ -218,18 +223,12 @@ impl Files {
         }
     }
 
-    /// Passes three things from the undo `log` to the new recorder, after a rollback to the
-    /// checkpoint at log position `checkpoint_position`: the backup directories that are still
-    /// needed (the others are deleted), whether a file server has lost writes, and the changes that
-    /// rollbacks have left in place.
-    fn adopt_log(&self, log: Log, checkpoint_position: u64) -> Result<()> {
-        // Older checkpoints still need their backup directories, but the later ones are obsolete.
-        for (position, directory) in log.backups {
-            if position < checkpoint_position {
-                self.recorder.backups.adopt(&self.root, directory, position);
-            } else {
-                backup::delete(&self.root.resolve(&directory));
-            }
+    /// Deletes the backup directories in the undo `log`, which the rollback has made obsolete. Then
+    /// informs the new recorder whether a file server has lost writes, and which changes rollbacks
+    /// have left in place.
+    fn adopt_log(&self, log: Log) -> Result<()> {
+        for directory in &log.backups {
+            backup::delete(&self.root.resolve(directory));
         }
 
         // A file server that has lost writes may be short of space because of the backups. With
@@ -470,10 +469,6 @@ fn apply_and_record(context: &Context<'_>, scan: Scan, plan: Plan, log: &mut Log
     ));
     journal.sync()?;
     log.leftovers.push(applied.leftovers);
-    // `adopt_log` deletes the backup directories that were logged after the checkpoint.
-    let after_every_checkpoint = u64::MAX;
-    for directory in applied.staging_directories {
-        log.backups.push((after_every_checkpoint, directory));
-    }
+    log.backups.extend(applied.staging_directories);
     Ok(())
 }

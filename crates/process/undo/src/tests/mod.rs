@@ -11,13 +11,15 @@ mod model;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use libc::{O_APPEND, O_CREAT};
 use plurix_wire::envelope::FormatError;
 
+use crate::log::grant_table::slot;
 use crate::log::record::Record;
 use crate::recorder::FORFEITED_NODES_MAX;
-use crate::{Durability, Error, FileId, Files, Host as _, OnConflict};
+use crate::{Durability, Error, FileId, Files, GrantTable, Host as _, OnConflict};
 use calls::Call;
 use job::{Job, contains, tree};
 
@@ -43,6 +45,41 @@ fn records_and_markers_of_another_version_are_refused() {
             Err(Error::Format(FormatError::Version { found: 99, .. }))
         ));
     }
+}
+
+#[test]
+fn a_rollback_finds_older_backups_without_reading_the_log_before_its_checkpoint() {
+    let mut job = Job::start(0);
+    job.run([Call::Unlink("a")]);
+    job.snapshot = Some(job.capture().unwrap());
+    let checkpoint = tree(&job.work);
+    // The last entry identifies the execution that has written the log.
+    for entry in job.log.state().entries.iter_mut().rev().skip(1) {
+        *entry = b"unreadable".to_vec();
+    }
+    job.run([Call::Unlink("b")]);
+
+    job.roll_back().unwrap();
+    assert_eq!(tree(&job.work), checkpoint);
+    let [backups] = &job.recorder().take_backups(u64::MAX)[..] else {
+        panic!("expected the backup directory of the first epoch");
+    };
+    let backup = backups.read_dir().unwrap().next().unwrap().unwrap();
+    assert_eq!(fs::read(backup.path()).unwrap(), [1; 30]);
+}
+
+#[test]
+fn each_execution_has_an_empty_grant_table_that_no_other_one_uses() {
+    let mut job = Job::start(0);
+    let table = |job: &Job| Arc::clone(&job.recorder().journal.table);
+    let inode = |table: &GrantTable| table.file.metadata().unwrap().ino();
+    let survivor = table(&job);
+    job.roll_back().unwrap();
+    assert_ne!(inode(&table(&job)), inode(&survivor));
+
+    table(&job).slot(slot::COUNT - 1).set(slot::SIZE, 1);
+    job.roll_back().unwrap();
+    assert_eq!(table(&job).slot(slot::COUNT - 1).get(slot::SIZE), 0);
 }
 
 #[test]

@@ -154,7 +154,7 @@ impl World {
     /// Requests `range` from the checkpoint that the team was restored from.
     pub(super) fn load_from_checkpoint(&mut self, station: usize, range: PageRange) {
         let local = self.checkpointing(station);
-        local.requests.push_back(local.chain.load(range));
+        local.requests.push_back(local.chain.load(vec![range]));
         self.schedule_client_poll(station);
     }
 

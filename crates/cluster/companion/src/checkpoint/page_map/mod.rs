@@ -21,8 +21,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use plurix::checkpoint::Extent;
-use plurix_checkpointer::{Digest, Digests, Error, PAGE_BYTES, PAGES_END, RangeSet, Result};
-use serde::{Deserialize, Serialize};
+use plurix_checkpointer::{
+    Digest, Digests, Error, PAGE_BYTES, PAGES_END, PageHasher, RangeSet, Result,
+};
+use serde::{Deserialize, Serialize, Serializer};
 
 const CHUNK_PAGES: u32 = 512;
 const CHUNK_BYTES: u64 = CHUNK_PAGES as u64 * PAGE_BYTES;
@@ -57,7 +59,8 @@ pub(crate) struct PageMap {
     /// The page numbers of freed chunks that the page servers still store.
     #[serde(skip)]
     numbers_to_zero: Vec<Range<u32>>,
-    #[serde(skip)]
+    /// Only their key is stored.
+    #[serde(serialize_with = "serialize_key")]
     pub(crate) digests: Digests,
 }
 
@@ -73,12 +76,16 @@ pub(crate) struct Assignment {
 }
 
 /// The stored fields of a [`PageMap`].
-type Table = (Vec<Option<u64>>, RangeSet, Option<RangeSet>);
+type Table = (Vec<Option<u64>>, RangeSet, Option<RangeSet>, PageHasher);
+
+fn serialize_key<S: Serializer>(digests: &Digests, serializer: S) -> Result<S::Ok, S::Error> {
+    digests.hasher().serialize(serializer)
+}
 
 impl From<Table> for PageMap {
     /// Rebuilds a page map from its stored fields. `keys` has the key of each chunk, or `None` for
     /// a free chunk.
-    fn from((keys, overlay, changed): Table) -> Self {
+    fn from((keys, overlay, changed, hasher): Table) -> Self {
         let mut chunks_by_key = BTreeMap::new();
         let mut free_chunks = Vec::new();
         for (chunk, key) in (0..).zip(&keys) {
@@ -95,7 +102,7 @@ impl From<Table> for PageMap {
             chunks_by_key,
             free_chunks,
             numbers_to_zero: Vec::new(),
-            digests: Digests::default(),
+            digests: hasher.into(),
         }
     }
 }
@@ -103,7 +110,8 @@ impl From<Table> for PageMap {
 impl Default for PageMap {
     fn default() -> Self {
         let table = (MAP_ADDRESS / CHUNK_BYTES..STATE_ADDRESS / CHUNK_BYTES).map(Some);
-        (table.collect(), RangeSet::default(), None).into()
+        let hasher = Digests::default().hasher();
+        (table.collect(), RangeSet::default(), None, hasher).into()
     }
 }
 

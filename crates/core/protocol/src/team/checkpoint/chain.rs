@@ -100,10 +100,10 @@ impl CheckpointChain {
 
     /// Builds a request to load pages from the checkpoint that the team resumed from.
     #[must_use]
-    pub fn load(&self, range: PageRange) -> CheckpointRequest {
+    pub fn load(&self, ranges: Vec<PageRange>) -> CheckpointRequest {
         CheckpointRequest::Load {
             checkpoint: self.restored_from,
-            range,
+            ranges,
         }
     }
 
@@ -211,10 +211,10 @@ mod tests {
         let mut chain = CheckpointChain::default();
         chain.begin_epoch(9);
         chain.restore(START);
-        let range = PageRange::from(plurix_wire::PageNumber(3));
+        let ranges = vec![PageRange::from(plurix_wire::PageNumber(3))];
+        let load = chain.load(ranges.clone());
         let checkpoint = START;
-        let load = CheckpointRequest::Load { checkpoint, range };
-        assert_eq!(chain.load(range), load);
+        assert_eq!(load, CheckpointRequest::Load { checkpoint, ranges });
         let BarrierKind::Checkpoint(base) = chain.barrier_kind(4, true) else {
             panic!("expected a checkpoint barrier");
         };

@@ -80,7 +80,7 @@ impl Core {
         let at_hand = count_pages(&retained) + count_pages(&buffered);
         loads.is_waiting_for_store |= at_hand < u64::from(range.count);
         for range in to_read.into_iter().chain(ahead) {
-            let request = self.checkpoints.chain.load(range);
+            let request = self.checkpoints.chain.load(vec![range]);
             self.checkpoints.mailbox.post(request);
         }
         (retained.iter().chain(&buffered)).try_for_each(|pages| self.install(pages))

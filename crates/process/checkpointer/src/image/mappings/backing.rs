@@ -4,7 +4,8 @@
 //!
 //! - `Anonymous` and `Stack`: memory without a file.
 //! - `File`: a file that the restore opens by its name and maps again.
-//! - `Code`: a file whose contents the checkpoint stores, and that is restored as a memfd.
+//! - `Code`: a file whose contents the checkpoint stores, and that is restored as a memfd
+//!   unless the host has an identical file.
 //! - `Unnamed`: a deleted file or a memfd that the job also has open.
 //! - `Segment`: System V shared memory.
 //! - `Copy`: the checkpoint stores all pages that the mapping shows, without their file.

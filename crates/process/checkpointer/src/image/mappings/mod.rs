@@ -1,7 +1,7 @@
 //! The memory mappings of a process.
 //!
-//! Code and system data are stored in the checkpoint and restored from memory, so that the files
-//! need not exist any more. Other files are mapped again, because they may be very large.
+//! Code and system data are stored in the checkpoint, so that the files need not exist any more.
+//! Other files are mapped again, because they may be very large.
 //!
 //! A `Batch` collects system calls, which `process.run` injects into the stopped process.
 
@@ -383,8 +383,8 @@ impl Mapping {
     }
 
     /// Adds the calls to `batch` that create this mapping at its former address. `file` is the
-    /// descriptor of the mapped file in the process, which the calls also close. It is `None` for
-    /// anonymous memory and for a System V segment.
+    /// descriptor of the mapped file in the process. It is `None` for anonymous memory and for a
+    /// System V segment.
     pub(super) fn map(&self, batch: &mut Batch, file: Option<u64>) {
         let [start, length] = self.span();
         if let Backing::Segment { id, flags, .. } = self.backing {
@@ -401,7 +401,7 @@ impl Mapping {
     }
 
     /// Adds the `mmap` call for this mapping to `batch`. `file` is the descriptor of the mapped
-    /// file in the process, which is then closed, or `None` for anonymous memory.
+    /// file in the process, or `None` for anonymous memory.
     fn add_mmap(&self, batch: &mut Batch, file: Option<u64>) {
         let [start, length] = self.span();
         let no_descriptor = u64::MAX;
@@ -425,9 +425,6 @@ impl Mapping {
             offset,
         ];
         batch.call(ACTION, libc::SYS_mmap, &arguments);
-        if file.is_some() {
-            batch.call(ACTION, libc::SYS_close, &[descriptor]);
-        }
     }
 }
 

@@ -26,7 +26,7 @@ use super::links::{Expected, Lane, Links};
 use crate::{Span, Time};
 
 /// Maximum number of pages of a load that uses the [main lane](Lane::Main).
-const SMALL_LOAD_PAGES: u32 = 64;
+const SMALL_LOAD_PAGES: u64 = 64;
 /// Number of times per failure timeout that the leader is asked for the holders of a shard.
 const LOCATES_PER_TIMEOUT: u64 = 16;
 /// Number of failure timeouts without a successful read after which the station gives up.
@@ -74,11 +74,11 @@ impl Loads {
     pub(super) fn request(
         &mut self,
         checkpoint: CommitNumber,
-        range: PageRange,
+        ranges: &[PageRange],
         links: &mut Links,
     ) {
         self.checkpoint = checkpoint;
-        self.read(range, links);
+        self.read(ranges, links);
         if self.locations.is_none() {
             self.locate(links);
         }
@@ -106,7 +106,7 @@ impl Loads {
         ranges.sort_unstable_by_key(|(range, _)| range.first);
         self.locations = Some(Locations { shards, ranges });
         for range in std::mem::take(&mut self.waiting) {
-            self.read(range, links);
+            self.read(&[range], links);
         }
         if let Some((shard, _)) = self.failing.filter(|_| is_final && self.needs_leader()) {
             let lost = TeamCheckpointError::ShardLost(shard);
@@ -134,9 +134,7 @@ impl Loads {
         if let Some((_, holders)) = locations.and_then(|it| it.shards.get_mut(&shard)) {
             holders.retain(|holder| holder.address != address);
         }
-        for &range in ranges {
-            self.read(range, links);
-        }
+        self.read(ranges, links);
     }
 
     /// Stops reading from the store at `address`, whose connection has failed during a read.
@@ -177,13 +175,13 @@ impl Loads {
         }
     }
 
-    /// Reads each part of `range` from a holder of its shard, or adds the part to `waiting`.
+    /// Reads each part of `requested` from a holder of its shard, or adds the part to `waiting`.
     ///
     /// Incremental checkpoints scatter a range over many shards. The parts in each shard are
     /// requested together, so that its store can read them with few accesses to the disk.
-    fn read(&mut self, range: PageRange, links: &mut Links) {
+    fn read(&mut self, requested: &[PageRange], links: &mut Links) {
         let Some(Locations { shards, ranges }) = &self.locations else {
-            return self.waiting.push_back(range);
+            return self.waiting.extend(requested);
         };
         let load_zeros = |links: &mut Links, first: u64, end: u64| {
             if let Some(range) = PageRange::between(first, end) {
@@ -191,14 +189,20 @@ impl Loads {
                 links.emit(CheckpointCommand::Loaded(Pages { range, bytes }));
             }
         };
-        let mut next = u64::from(range.first.0);
         let mut parts_by_shard = BTreeMap::<ShardId, Vec<PageRange>>::new();
-        let following = ranges[ranges.partition_point(|(it, _)| it.end() <= next)..].iter();
-        for (part, id) in following.map_while(|(it, id)| Some((it.intersection(range)?, *id))) {
-            load_zeros(links, next, part.first.0.into());
-            next = part.end();
-            parts_by_shard.entry(id).or_default().push(part);
+        for &range in requested {
+            let mut next = u64::from(range.first.0);
+            let following = ranges[ranges.partition_point(|(it, _)| it.end() <= next)..].iter();
+            for (part, id) in following.map_while(|(it, id)| Some((it.intersection(range)?, *id))) {
+                load_zeros(links, next, part.first.0.into());
+                next = part.end();
+                parts_by_shard.entry(id).or_default().push(part);
+            }
+            load_zeros(links, next, range.end());
         }
+
+        let pages: u64 = requested.iter().map(|it| u64::from(it.count)).sum();
+        let is_small = pages <= SMALL_LOAD_PAGES;
         for (id, parts) in parts_by_shard {
             let (shard, holders) = &shards[&id];
             if holders.is_empty() {
@@ -208,7 +212,6 @@ impl Loads {
             }
             for read in group_into_reads(parts) {
                 let (holder, bulk_lane) = choose_holder(holders, read[0], links);
-                let is_small = range.count <= SMALL_LOAD_PAGES;
                 let link = links.open(
                     &holder.address,
                     if is_small { Lane::Main } else { bulk_lane },
@@ -217,7 +220,6 @@ impl Loads {
                 links.send(link, request, Some(Expected::Read(id, read)));
             }
         }
-        load_zeros(links, next, range.end());
     }
 }
 

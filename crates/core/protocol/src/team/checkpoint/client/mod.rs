@@ -58,8 +58,8 @@ pub enum CheckpointRequest {
     Load {
         /// The commit number of the checkpoint.
         checkpoint: CommitNumber,
-        /// The pages to load.
-        range: PageRange,
+        /// The pages to load. Ranges that are requested together share reads.
+        ranges: Vec<PageRange>,
     },
     /// Upload this station's shard of a checkpoint.
     Upload {
@@ -187,8 +187,8 @@ impl CheckpointClient {
     /// Starts a load or an upload, or abandons an upload.
     pub fn submit(&mut self, request: CheckpointRequest) {
         match request {
-            CheckpointRequest::Load { checkpoint, range } => {
-                self.loads.request(checkpoint, range, &mut self.links);
+            CheckpointRequest::Load { checkpoint, ranges } => {
+                self.loads.request(checkpoint, &ranges, &mut self.links);
             }
             CheckpointRequest::Upload {
                 epoch,
