@@ -57,7 +57,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
     let pages = Mutex::new(pages);
     let checkpoint = image.as_ref().map(|it| (it, &pages as _));
     let files = roll_back_files(root, log.clone(), &Policy::default(), checkpoint, &[])?;
-    let mut pages = pages.into_inner().unwrap();
+    let mut pages = pages.into_inner()?;
     let (mut process, loader) = match image {
         None => (ProcessTree::start(namespaces, &launch, files)?, None),
         Some(image) => {
