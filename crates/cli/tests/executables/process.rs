@@ -130,6 +130,7 @@ fn restore_maps_a_library_of_the_host_only_if_it_is_identical() {
         ("true", "1 from the file\n"),
         ("rm plugin.so; cp 1.so plugin.so", "1 from the file\n"),
         (overwrite, "1 from a copy\n"),
+        ("chmod o+w plugin.so", "1 from a copy\n"),
         ("rm plugin.so; mkfifo plugin.so", "1 from a copy\n"),
         ("rm plugin.so", "1 from a copy\n"),
     ] {
@@ -137,7 +138,7 @@ fn restore_maps_a_library_of_the_host_only_if_it_is_identical() {
         let source = sandbox.0.join("plugin.c");
         fs::write(source, include_str!("programs/plugin.c")).unwrap();
         let build = "for n in 1 2; do cc -shared -fPIC -DVALUE=$n -o $n.so ../plugin.c; done";
-        sandbox.native(&format!("{build}; cp 1.so plugin.so"));
+        sandbox.native(&format!("{build}; chmod 755 *.so; cp 1.so plugin.so"));
 
         let mut run = sandbox.start(&format!("{RUN} ../plugin"));
         run.advance();

@@ -135,8 +135,8 @@ impl<'a> MemoryRestorer<'a> {
     }
 
     /// Ends the restore of memory. Returns the page index for the next checkpoint, in which the new
-    /// process ids and the new files replace the saved ones. Also returns the pages that
-    /// were left out because this host lacks the room.
+    /// process ids and the new files replace the saved ones. Also returns the pages that were left
+    /// out because this host lacks the room.
     pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
         // `spaces` locates the pages of each process. `restored_id` maps a saved id to the new one.
         let saved_spaces = self.index.spaces.iter();

@@ -6,14 +6,18 @@
 //!
 //! **Invariant**: a file is used only if it has the stored size, and each of its pages that the
 //! checkpoint stores has the digest of the stored page.
+//!
+//! The owner of a mapped file can change the program's code at any time. A file that another user
+//! could have put at the path since the checkpoint is therefore never used.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
+use rustix::process::geteuid;
 
 use super::{Digests, ObjectId, PageIndex, whole_pages};
 use crate::RangeSet;
@@ -88,11 +92,11 @@ impl PageIndex {
     }
 }
 
-/// Opens `path` if it is a regular file of `size` bytes that may be mapped as code.
+/// Opens `path` if it is a trusted, regular file of `size` bytes that may be mapped as code.
 fn open_mappable(path: &Path, size: u64) -> Option<File> {
-    let has_size = |file: std::fs::Metadata| file.is_file() && file.len() == size;
+    let has_size = |file: &Metadata| file.is_file() && file.len() == size;
     // Opening a device can have side effects, and opening a FIFO can block.
-    if !path.metadata().is_ok_and(has_size) {
+    if !has_size(&path.metadata().ok()?) {
         return None;
     }
     let mut options = File::options();
@@ -100,5 +104,34 @@ fn open_mappable(path: &Path, size: u64) -> Option<File> {
     let file = options.open(path).ok()?;
     let mount_flags = fstatvfs(&file).ok()?.f_flag;
     let is_executable = !mount_flags.contains(StatVfsMountFlags::NOEXEC);
-    (is_executable && file.metadata().is_ok_and(has_size)).then_some(file)
+    let metadata = file.metadata().ok()?;
+    let is_trusted = is_trusted(path, &metadata, geteuid().as_raw());
+    (is_executable && has_size(&metadata) && is_trusted).then_some(file)
+}
+
+/// Returns whether only its owner can write the `file` at `path`, and that owner is either `user`,
+/// or controls the path. In a user namespace, the owner does not distinguish root from other users.
+fn is_trusted(path: &Path, file: &Metadata, user: u32) -> bool {
+    let is_protected = |it: &Metadata| it.mode() & (libc::S_IWGRP | libc::S_IWOTH) == 0;
+    // A symbolic link counts as writable by everybody.
+    let is_protected_entry = |it: &Path| it.symlink_metadata().is_ok_and(|it| is_protected(&it));
+    is_protected(file) && (file.uid() == user || path.ancestors().all(is_protected_entry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_of_another_user_is_trusted_only_below_protected_directories() {
+        let is_trusted_by = |path: &Path, other_user: bool| {
+            let file = path.metadata().unwrap();
+            is_trusted(path, &file, file.uid() + u32::from(other_user))
+        };
+        let planted = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        assert!(is_trusted_by(planted.path(), false));
+        assert!(!is_trusted_by(planted.path(), true));
+        let installed = Path::new("/bin/sh").canonicalize().unwrap();
+        assert!(is_trusted_by(&installed, true));
+    }
 }
