@@ -122,24 +122,43 @@ fn libraries_come_from_the_heap() {
     outcome.assert_prints(&"0 items, sum 0\n".repeat(2));
 }
 
+/// Overwrites the library with its second version, but keeps its size and modification time.
+const OVERWRITE_PLUGIN: &str = "touch -r plugin.so 2.so; cp -p 2.so plugin.so";
+
+/// Compiles `plugin.c`, and two versions of its library. `plugin.so` is the first.
+fn sandbox_with_plugin() -> Sandbox {
+    let sandbox = Sandbox::with_program("plugin.c", "-ldl");
+    let source = sandbox.0.join("plugin.c");
+    fs::write(source, include_str!("programs/plugin.c")).unwrap();
+    let build = "for n in 1 2; do cc -shared -fPIC -DVALUE=$n -o $n.so ../plugin.c; done";
+    sandbox.native(&format!("{build}; chmod 755 *.so; cp 1.so plugin.so"));
+    sandbox
+}
+
+#[test]
+fn checkpoint_has_a_library_that_was_overwritten_with_the_same_time() {
+    let sandbox = sandbox_with_plugin();
+    let mut run = sandbox.start(&format!("{RUN} ../plugin reload"));
+    run.wait_for_log("point 3");
+    run.wait_for_checkpoint();
+    sandbox.native(OVERWRITE_PLUGIN).assert_fails(0, "");
+    sandbox.release(3);
+    run.advance();
+    sandbox.native("rm plugin.so");
+    run.kill_and_finish().assert_prints("2 from a copy\n");
+}
+
 #[test]
 fn restore_maps_a_library_of_the_host_only_if_it_is_identical() {
-    // The other version has the same inode, size and modification time.
-    let overwrite = "touch -r plugin.so 2.so; cp -p 2.so plugin.so";
     for (change, expected) in [
         ("true", "1 from the file\n"),
         ("rm plugin.so; cp 1.so plugin.so", "1 from the file\n"),
-        (overwrite, "1 from a copy\n"),
+        (OVERWRITE_PLUGIN, "1 from a copy\n"),
         ("chmod o+w plugin.so", "1 from a copy\n"),
         ("rm plugin.so; mkfifo plugin.so", "1 from a copy\n"),
         ("rm plugin.so", "1 from a copy\n"),
     ] {
-        let sandbox = Sandbox::with_program("plugin.c", "-ldl");
-        let source = sandbox.0.join("plugin.c");
-        fs::write(source, include_str!("programs/plugin.c")).unwrap();
-        let build = "for n in 1 2; do cc -shared -fPIC -DVALUE=$n -o $n.so ../plugin.c; done";
-        sandbox.native(&format!("{build}; chmod 755 *.so; cp 1.so plugin.so"));
-
+        let sandbox = sandbox_with_plugin();
         let mut run = sandbox.start(&format!("{RUN} ../plugin"));
         run.advance();
         sandbox.native(change).assert_fails(0, "");

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use rangemap::RangeMap;
 use rustix::process::{Resource, getrlimit};
@@ -22,6 +22,9 @@ use super::{FIRST_OBJECT, PAGE_BYTES, extend_shifted, shift, whole_pages};
 use crate::RangeSet;
 use crate::image::Mapping;
 use crate::procfs::{self, Vma};
+
+/// A file whose status has changed within this time may change again without getting a new time.
+const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(2);
 
 /// Identifies a mapped object by its entry in `/proc/PID/maps`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -117,6 +120,8 @@ pub(super) struct Objects {
     pub(super) needed: RangeSet,
     /// The pages of shared memory, whose changes are not tracked.
     pub(super) shared: RangeSet,
+    /// The pages of code files that may have been rewritten, until the tracker takes them.
+    pub(super) possibly_rewritten: RangeSet,
 }
 
 /// The addresses of an object in the checkpoint.
@@ -125,6 +130,8 @@ struct Allocation {
     addresses: Range<u64>,
     /// When a code file was modified. A modified file gets new addresses.
     modified: Option<SystemTime>,
+    /// The [settled status change time](settled_status_time) of a code file at the last update.
+    status_changed: Option<SystemTime>,
 }
 
 /// From where the pages at some addresses are read.
@@ -134,6 +141,17 @@ struct Source {
     file_index: usize,
     /// An address minus its offset in that file.
     address_of_offset_zero: u64,
+}
+
+/// Returns the time of the last status change of `file`, which no program can set. Returns `None`
+/// if that is so recent that another write might leave it unchanged.
+fn settled_status_time(file: &fs::Metadata) -> Option<SystemTime> {
+    let since_epoch = Duration::new(file.ctime().try_into().ok()?, file.ctime_nsec() as u32);
+    let time = SystemTime::UNIX_EPOCH + since_epoch;
+    // The clock of a file server may be ahead.
+    let distance = time.elapsed().unwrap_or_else(|error| error.duration());
+    // The copies that a restore makes have no name, and never change.
+    (distance > TIMESTAMP_GRANULARITY || file.nlink() == 0).then_some(time)
 }
 
 impl Objects {
@@ -151,6 +169,7 @@ impl Objects {
             let allocation = Allocation {
                 addresses: addresses.clone(),
                 modified: modified(id),
+                status_changed: None,
             };
             allocations.insert(id.clone(), allocation);
             end = end.max(addresses.end);
@@ -216,6 +235,16 @@ impl Objects {
     ) -> io::Result<()> {
         let metadata = file.metadata()?;
         let base = self.assign_addresses(id, metadata.len(), metadata.modified().ok());
+
+        // `cp -p` can preserve the size and the modification time of a file that it overwrites.
+        let status_changed = settled_status_time(&metadata);
+        let allocation = self.allocations.entry(id.clone()).or_default();
+        let earlier = std::mem::replace(&mut allocation.status_changed, status_changed);
+        if earlier.is_none() || earlier != status_changed {
+            let addresses = whole_pages(allocation.addresses.clone());
+            self.possibly_rewritten.insert(addresses);
+        }
+
         for offsets in mapped_offsets.within(whole_pages(0..metadata.len())) {
             self.add_source(shift(offsets.clone(), base), file, offsets.start);
         }
@@ -264,6 +293,7 @@ impl Objects {
             *allocation = Allocation {
                 addresses,
                 modified,
+                status_changed: None,
             };
             self.allocated_bytes += size.next_multiple_of(PAGE_BYTES);
         }

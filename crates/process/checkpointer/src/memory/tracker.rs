@@ -381,6 +381,7 @@ impl Tracker {
 
         // Writes to shared memory are not tracked, so it always counts as changed.
         changed.extend(self.objects.shared.iter());
+        changed.extend(std::mem::take(&mut self.objects.possibly_rewritten).iter());
         changed.extend(changed_named_pages.iter());
         self.clean = self.clean.difference(&changed).intersection(&index.pages);
         Ok(index)
