@@ -23,7 +23,7 @@ use self::usage::Usage;
 use crate::machine::peak_pss_mb;
 use crate::measurement::{Measurement, Target, format_number, median};
 use crate::plurix_cli::find_executable;
-use crate::timing::{Plan, repeat, seconds_of};
+use crate::timing::{Plan, Scale, repeat, seconds_of};
 
 /// Description of the baseline that [`Workload::pauses`] measures.
 const NATIVE_PAUSE: &str = "native, at least 2 ms";
@@ -211,13 +211,18 @@ pub(crate) fn startup(plan: &Plan) -> Result<Vec<Measurement>> {
 /// Measures the speed with default checkpoints, between two native runs.
 pub(crate) fn speed(plan: &Plan) -> Result<Vec<Measurement>> {
     let (workload, threads) = (Workload::compile()?, std::thread::available_parallelism()?);
-    let (mebibytes, seconds) = plan.scale.choose((8, 0.5), (256, 35.0), (256, 120.0));
+    let (mebibytes, seconds) = plan.scale.choose((8, 0.5), (256, 60.0), (256, 120.0));
     let arguments = workload.lasting(&format!("{mebibytes} 100 {threads}"), seconds)?;
     let (mut before, mut rounds) = (workload.time(None, &arguments)?, Vec::new());
     let mut usages = Vec::new();
     for round in 0..plan.required_pairs {
         let options = format!("--dir job-{round}");
         let (usage, _) = Usage::measure(&mut workload.command(Some(&options), &arguments))?;
+        ensure!(
+            usage.checkpoints > 0 || plan.scale == Scale::Quick,
+            "the job has ended after {:.0} s, before its first checkpoint",
+            usage.wall
+        );
         let after = workload.time(None, &arguments)?;
         rounds.push((usage.wall, (before + after) / 2.0));
         usages.push(usage);
