@@ -125,6 +125,11 @@ impl Connection {
         frame::decode(plaintext.get(..length)?).ok()
     }
 
+    #[cfg(test)]
+    pub(super) fn tls(&self) -> Option<&Session> {
+        self.transport.tls.as_deref()
+    }
+
     /// Returns the TLS channel binding, or an empty vector without TLS.
     pub(super) fn channel_binding(&mut self) -> Result<Vec<u8>, NetError> {
         match &self.transport.tls {

@@ -146,7 +146,7 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// Returns a crypto provider for TLS 1.3 that prefers AES-128 and X25519. Their 128 bits of
+/// Returns a crypto provider for TLS 1.3 that prefers AES-128 and uses X25519. Their 128 bits of
 /// security are sufficient here, and they are faster than the defaults, AES-256 and P-384.
 fn provider() -> CryptoProvider {
     #[expect(deprecated, reason = "see docs/security.md")]
@@ -155,8 +155,9 @@ fn provider() -> CryptoProvider {
     suites.retain(|suite| suite.tls13().is_some());
     let preferred = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
     suites.sort_by_key(|suite| suite.suite() != preferred);
+    // With several groups, a server can ask the client to start over with a slower one.
     let groups = &mut provider.kx_groups;
-    groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    groups.retain(|group| group.name() == rustls::NamedGroup::X25519);
     provider
 }
 
@@ -190,17 +191,4 @@ fn verification_error(
 fn unix_now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn handshakes_prefer_the_fast_algorithms() {
-        let provider = provider();
-        assert_eq!(provider.kx_groups[0].name(), rustls::NamedGroup::X25519);
-        let suite = provider.cipher_suites[0].suite();
-        assert_eq!(suite, rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
-    }
 }

@@ -167,6 +167,17 @@ fn run_handshake(
 }
 
 #[test]
+fn a_handshake_selects_the_fast_algorithms_without_a_retry() {
+    let (server, _client) = pair(1024);
+    let session = &server.tls().unwrap().session;
+    assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    let group = session.negotiated_key_exchange_group().unwrap().name();
+    assert_eq!(group, rustls::NamedGroup::X25519);
+    let suite = session.negotiated_cipher_suite().unwrap().suite();
+    assert_eq!(suite, rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+}
+
+#[test]
 fn peers_of_one_ca_connect_with_or_without_a_secret() {
     let ca = TestCa::new();
     let (mut server, mut client) = (ca.machine("server"), ca.machine("client"));
