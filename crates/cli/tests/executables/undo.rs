@@ -266,6 +266,16 @@ fn read_only_files_mappings_and_clones_are_rolled_back() {
 }
 
 #[test]
+fn stores_after_one_of_many_mprotect_calls_are_rolled_back() {
+    for case in ["protected_before_checkpoint", "protected_after_checkpoint"] {
+        let sandbox = Sandbox::with_program("undo.c", "");
+        let run = sandbox.start(&format!("{RUN} ../undo {case}"));
+        let outcome = run.roll_back();
+        outcome.assert_equals(&sandbox.native(&format!("../undo {case}")));
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn slow_backups_do_not_exhaust_space_or_inodes() {
     const FILL: &str = "for i in $(seq 0 19); do fallocate -l 1M in$i; done;";

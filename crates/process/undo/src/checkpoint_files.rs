@@ -12,6 +12,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -20,6 +22,7 @@ use crate::access::open;
 use crate::error::Context as _;
 use crate::inventory::Catalog;
 use crate::log::change_set::ChangeSet;
+use crate::log::grant_table::Header;
 use crate::mapped_files::Surveys;
 use crate::recorder::UnnamedFile;
 use crate::{
@@ -63,8 +66,6 @@ pub struct Files {
     pub inventory: SharedInventory,
     /// The inode numbers that the program must see.
     pub numbers: InodeNumbers,
-    /// Whether `mprotect` could make a mapping of a file writable.
-    pub has_protected_mapping: bool,
     pub(crate) root: Root,
     /// The path of `root` that the host knows.
     pub(crate) root_path: Option<PathBuf>,
@@ -100,7 +101,6 @@ impl Files {
             inventory: SharedInventory::new(root.clone(), &*recorder.host),
             recorder: Arc::new(recorder),
             numbers: InodeNumbers::default(),
-            has_protected_mapping: false,
             root_path: root.path(),
             root,
             former_paths: Vec::new(),
@@ -141,9 +141,25 @@ impl Files {
         self.mapped.insert(inode);
     }
 
+    /// Returns whether `mprotect` could make a mapping of a file writable.
+    pub fn has_protected_mapping(&self) -> bool {
+        self.protected_mapping_flag().load(SeqCst) != 0
+    }
+
+    /// Records whether `mprotect` could make a mapping of a file writable. The program's threads
+    /// see the change immediately.
+    pub fn set_has_protected_mapping(&mut self, value: bool) {
+        self.protected_mapping_flag().store(value.into(), SeqCst);
+    }
+
+    fn protected_mapping_flag(&self) -> &AtomicU64 {
+        let table = self.recorder.grant_table();
+        table.header(Header::HasProtectedMapping)
+    }
+
     /// Notes a mapping of file `id` that `mprotect` can make writable.
     pub fn on_protected_mapping(&mut self, id: FileId) {
-        self.has_protected_mapping = true;
+        self.set_has_protected_mapping(true);
         // Checkpoints store only the written ranges of an unnamed file. Stores after an `mprotect`
         // would go unnoticed, so count all of it as written.
         if let Some(file) = self.recorder.state().unnamed.get_mut(&id) {
@@ -265,7 +281,7 @@ impl Files {
             log_position,
             backups: self.recorder.backups.list_before(log_position),
             hidden: self.hidden.clone(),
-            has_protected_mapping: self.has_protected_mapping,
+            has_protected_mapping: self.has_protected_mapping(),
             replays: self.recorder.shared_logs.capture(),
             anchors: state.hard_links.anchors.values().cloned().collect(),
             retained_directories: self.recorder.hidden_files.retained_directories().clone(),

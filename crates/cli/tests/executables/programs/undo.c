@@ -65,6 +65,24 @@ static void indirect(int step) {
     }
 }
 
+/* Makes a mapping writable at a call site of `mprotect` that is used too often to stop each time.
+ * The file is mapped with `access` in step `first`, and is read-only from then on. */
+static void unprotect(int step, int first, int access) {
+    static int *map, *private;
+    if (step == 0) put("mapped", 0, 0, 4096);
+    if (step == 0) private = mmap(NULL, 4096, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    for (int i = 0; i < 10; i++) CHECK(mprotect(private, 4096, PROT_WRITE) == 0);
+    if (step == first) {
+        map = mmap(NULL, 4096, access, MAP_SHARED, open("mapped0", O_RDWR), 0);
+        CHECK(mprotect(map, 4096, PROT_READ) == 0);
+    }
+    if (step == 100) CHECK(mprotect(map, 4096, PROT_WRITE) == 0 && ++map[0]);
+}
+
+static void protected_before_checkpoint(int step) { unprotect(step, 0, PROT_WRITE); }
+
+static void protected_after_checkpoint(int step) { unprotect(step, 90, PROT_READ); }
+
 /* Discards the files `in0` to `in19` in four ways, and writes as much again. */
 static void convert(int step) {
     char name[32];
@@ -84,6 +102,7 @@ int main(int count, char **arguments) {
         begin_step(step);
 #define CASE(name) if (strcmp(arguments[1], #name) == 0) name(step)
         CASE(writes); CASE(names); CASE(backups); CASE(indirect); CASE(convert);
+        CASE(protected_before_checkpoint); CASE(protected_after_checkpoint);
     }
     return 0;
 }

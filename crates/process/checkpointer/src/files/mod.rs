@@ -181,7 +181,7 @@ fn can_become_writable(files: &Files, vma: &Vma) -> bool {
 
 /// Returns the mappings of files in `range` that `mprotect` can make writable.
 pub(crate) fn protected_mappings(files: &Files, pid: Pid, range: Range<u64>) -> Result<Vec<Vma>> {
-    if !files.has_protected_mapping {
+    if !files.has_protected_mapping() {
         return Ok(Vec::new());
     }
     let mut maps = procfs::maps(pid)?;
@@ -214,7 +214,7 @@ pub(crate) fn note_open_and_mapped(files: &mut Files, processes: &[Pid]) -> Resu
     for pid in processes {
         maps.extend(procfs::maps(*pid)?);
     }
-    files.has_protected_mapping = maps.iter().any(|it| can_become_writable(files, it));
+    files.set_has_protected_mapping(maps.iter().any(|it| can_become_writable(files, it)));
 
     // The inode and the path of each file that is open or mapped.
     let mut used = Vec::new();

@@ -65,6 +65,9 @@ static void verify(void) {
     checkpoint();
     long before = switches();
     for (int i = 0; i < CALLS; i++) CHECK(write(sink, "x", 1) == 1);
+    char *page = map(1, PROT_NONE, MAP_PRIVATE, -1, 0);
+    for (int i = 0; i < CALLS; i++) CHECK(mprotect(page, PAGE, RW) == 0 && (*page = 1));
+    CHECK(mprotect(page + 1, PAGE, RW) == -1 && errno == EINVAL);
     /* Other C libraries may have call sites that are not patched. */
     if (__GLIBC_MINOR__ < 41) CHECK(switches() - before < CALLS / 10);
 

@@ -36,6 +36,8 @@ pub(super) const RING_BYTES: u64 = 1 << 20;
 pub(crate) enum Header {
     /// The value of the time-stamp counter until which the grants can be used.
     Expiry = 0,
+    /// See [`slot::HAS_PROTECTED_MAPPING`].
+    HasProtectedMapping = slot::HAS_PROTECTED_MAPPING as isize,
     /// Identifies the journal. The remaining words are in another cache line, since they change.
     Journal = 8,
     /// Number of bytes that have been added to the ring.
@@ -49,6 +51,9 @@ pub(crate) enum Header {
 pub mod slot {
     /// Index of the first slot. Word 0 is the time-stamp counter at which all grants expire.
     pub const START: usize = 512;
+    /// Index of a word that is nonzero if `mprotect` could make a mapping of a file writable. While
+    /// it is zero, threads make that call without a request.
+    pub const HAS_PROTECTED_MAPPING: usize = 1;
     /// Index of 256 bytes in which threads predict [`IS_TIMED`] for each descriptor number.
     pub const HINTS: usize = 64;
     /// A file's first slot is this many high bits of the product of its inode number and [`HASH`].

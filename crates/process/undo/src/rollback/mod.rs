@@ -189,8 +189,7 @@ impl Files {
     /// Restores the bookkeeping that a checkpoint has stored in `snapshot`, after the files have
     /// been rolled back to that checkpoint.
     fn restore_bookkeeping(&mut self, snapshot: &Snapshot) {
-        // This tells whether `mprotect` could make a mapping of a file writable.
-        self.has_protected_mapping = snapshot.has_protected_mapping;
+        self.set_has_protected_mapping(snapshot.has_protected_mapping);
         // The program may remember paths that the job's directory no longer has.
         if let Some(current) = &self.root_path {
             self.former_paths = snapshot.paths.iter().map(Into::into).collect();

@@ -128,6 +128,7 @@ std::arch::global_asm!(
     result = const RESULT,
     lock = const LOCK,
     hints = const GRANTS + 8 * slot::HINTS as u64,
+    has_protected_mapping = const GRANTS + 8 * slot::HAS_PROTECTED_MAPPING as u64,
     done = const DONE,
     lock_tries = const LOCK_TRIES,
     grants = const GRANTS,

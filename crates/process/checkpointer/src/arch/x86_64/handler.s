@@ -3,6 +3,7 @@
 .equ .LWRITE, 1
 .equ .LCLOSE, 3
 .equ .LLSEEK, 8
+.equ .LMPROTECT, 10
 .equ .LIOCTL, 16
 .equ .LPWRITE, 18
 .equ .LWRITEV, 20
@@ -226,6 +227,10 @@ plurix_handler:
     jne 2f
     test dl, 0x40                               # O_CREAT
     jnz .Lsave
+2:  cmp rax, offset .LMPROTECT
+    jne 2f
+    test dl, 2                                  # PROT_WRITE
+    jnz .Lsave
 2:  cmp rax, offset .LUTIMENSAT
     jne .Lignore
     test rsi, rsi
@@ -249,6 +254,8 @@ plurix_handler:
     mov [rsp - .Llength], r9
     cmp rax, offset .LREADLINK
     je .Lread_link
+    cmp rax, offset .LMPROTECT
+    je .Lunprotect
     cmp rax, offset .LOPENAT
     je .Lpost
     plurix_select_posted .Lpost
@@ -356,6 +363,13 @@ plurix_handler:
     je .Lrefuse
     test al, al
     jnz .Lread_link
+    jmp .Lexecute
+
+    # The companion needs the call only if it could make the mapping of a file writable.
+.Lunprotect:
+    movabs rax, {has_protected_mapping}
+    cmp qword ptr [rax], 0
+    jne .Lrefuse
     jmp .Lexecute
 
     # See mailbox.rs.

@@ -68,7 +68,10 @@ static TABLE: &[(&[c_long], Policy)] = &[
         stop_if(&[HasAnyBit(3, MAP_SHARED | MAP_FLAGS)]),
         stop_in(Profiled, &[]),
     ])),
-    (&[SYS_mprotect, SYS_pkey_mprotect], logged(Unprotect).when(&[
+    (&[SYS_mprotect], logged(Unprotect).fast_path().when(&[
+        stop_if(&[HasAnyBit(2, PROT_WRITE)]),
+    ])),
+    (&[SYS_pkey_mprotect], logged(Unprotect).when(&[
         stop_if(&[HasAnyBit(2, PROT_WRITE)]),
     ])),
     (&[SYS_ioctl], Policy::IDENTITY

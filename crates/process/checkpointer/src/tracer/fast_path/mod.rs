@@ -7,6 +7,9 @@
 //! posts changes to directories to the [`mailbox`]. All other calls continue at the original
 //! instruction, and stop as before. The most frequently written descriptors are [pinned](pin).
 //!
+//! The handler also performs `mprotect`, with which glibc extends the heap of a thread by one page
+//! at a time, unless the job has a read-only mapping of a file that this call could make writable.
+//!
 //! A *grant* is an entry of that table, which permits changing one file without a stop. `HANDLER`
 //! and `GRANTS` are the addresses of the handler and of the table in each process.
 //!
