@@ -33,12 +33,7 @@ pub fn open_with(path: &Path, flags: OFlags) -> io::Result<File> {
 
 /// Creates an empty file with mode 0600. An existing file or link is replaced, never written to.
 pub fn create(path: &Path) -> io::Result<File> {
-    create_with(path, OFlags::empty())
-}
-
-/// Like [`create`], with additional `flags`.
-pub fn create_with(path: &Path, flags: OFlags) -> io::Result<File> {
-    let create = || open_with(path, flags | OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
+    let create = || open_with(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
     create().or_else(|error| match error.kind() {
         ErrorKind::AlreadyExists => fs::remove_file(path).and_then(|()| create()),
         _ => Err(error),

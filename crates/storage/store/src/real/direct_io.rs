@@ -18,6 +18,9 @@ use crate::disk::{Directory, Files, ReadFiles as _};
 
 /// Size of one write.
 const BUFFER_BYTES: usize = 1 << 20;
+/// Number of bytes at the start of each file that are written and read through the page cache. The
+/// restore of a small job on the same host then does not wait for the disk.
+pub(super) const CACHED_BYTES: u64 = 8 * BUFFER_BYTES as u64;
 /// Maximum number of write buffers: one being filled, one queued and one being written. They are
 /// allocated on demand, because clearing them would delay the page server's start.
 const BUFFER_COUNT: usize = 3;
@@ -62,6 +65,8 @@ struct WriteRequest {
     blocks: Vec<Block>,
     /// Byte range to preallocate before writing.
     preallocate: Option<Range<u64>>,
+    /// Whether this write and all later ones bypass the page cache.
+    starts_direct_io: bool,
 }
 
 impl RealFiles {
@@ -89,13 +94,14 @@ impl RealFiles {
         };
         let pending = require_pending(&mut self.pending)?;
         let bytes = mem::take(&mut pending.buffered);
+        let is_direct = self.directory.writes_directly();
         self.writer.send(WriteRequest {
             file: Arc::clone(&pending.file),
             offset: pending.offset,
             bytes,
             blocks: mem::replace(&mut self.buffer, free),
-            preallocate: (pending.reserve_blocks(bytes as u64))
-                .filter(|_| self.directory.writes_directly()),
+            preallocate: pending.reserve_blocks(bytes as u64).filter(|_| is_direct),
+            starts_direct_io: is_direct && pending.offset == CACHED_BYTES,
         });
         pending.offset += bytes as u64;
         self.in_flight += 1;
@@ -141,6 +147,10 @@ impl WriteRequest {
         if let Some(range) = &self.preallocate {
             allocate(&self.file, range)?;
         }
+        if self.starts_direct_io {
+            // A file system without direct I/O rejects the flag.
+            let _ = rustix::fs::fcntl_setfl(&self.file, OFlags::DIRECT);
+        }
         let bytes = &self.blocks.as_bytes()[..self.bytes];
         self.file.write_all_at(bytes, self.offset).or_else(|error| {
             // The file system or the length does not allow direct I/O. Fall back to buffered I/O.
@@ -183,12 +193,7 @@ impl Files for RealFiles {
         if let Some(parent) = path.parent() {
             self.directory.make_subdirectory(parent)?;
         }
-        let temp = temp_path(&path);
-        let is_direct = self.directory.writes_directly();
-        let file = match is_direct.then(|| private::create_with(&temp, OFlags::DIRECT)) {
-            Some(Ok(file)) => file,
-            _ => private::create(&temp)?,
-        };
+        let file = private::create(&temp_path(&path))?;
         self.pending = Some(PendingFile {
             path,
             file: Arc::new(file),

@@ -14,6 +14,7 @@ use plurix_sys::private;
 use rustix::fs::{Advice, OFlags, SeekFrom, fadvise};
 use rustix::io::Errno;
 
+use super::direct_io::CACHED_BYTES;
 use super::{BLOCK_BYTES, RealFiles, ZEROS};
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files, ReadFiles};
@@ -31,8 +32,8 @@ pub(crate) struct RealDirectory {
     /// Files opened by `read_at`, cached by name.
     open: Mutex<BTreeMap<String, Arc<OpenFile>>>,
     /// Whether the directory holds many large files that are read at most once. It then keeps few
-    /// files open, and aligned reads bypass the page cache, which saves a copy and leaves the
-    /// memory to the stations.
+    /// files open, and aligned reads beyond [`CACHED_BYTES`] bypass the page cache, which saves a
+    /// copy and leaves the memory to the stations.
     pub(super) is_for_shards: bool,
     /// Whether the contents need not survive a power failure.
     pub(super) is_temporary: bool,
@@ -59,8 +60,9 @@ impl RealDirectory {
         if self.is_temporary { Ok(()) } else { sync() }
     }
 
-    /// Returns whether new files are preallocated and bypass the page cache. The checkpoint files
-    /// of a temporary heap are usually deleted before the kernel would write them.
+    /// Returns whether new files are preallocated, and bypass the page cache beyond
+    /// [`CACHED_BYTES`]. The checkpoint files of a temporary heap are usually deleted before the
+    /// kernel would write them.
     pub(super) fn writes_directly(&self) -> bool {
         self.is_for_shards || !self.is_temporary
     }
@@ -127,7 +129,10 @@ impl ReadFiles for RealDirectory {
             (offset as usize | buffer.len() | buffer.as_ptr().addr()).is_multiple_of(BLOCK_BYTES);
         let read = self.file(name).and_then(|file| {
             // After any error, the buffered read either succeeds or reports the cause.
-            let direct = file.direct.as_ref().filter(|_| is_aligned);
+            let direct = file
+                .direct
+                .as_ref()
+                .filter(|_| is_aligned && offset >= CACHED_BYTES);
             match direct.map(|direct| direct.read_exact_at(buffer, offset)) {
                 Some(Ok(())) => Ok(()),
                 _ => file.buffered.read_exact_at(buffer, offset),
