@@ -61,6 +61,9 @@ struct Queue {
     required_end: u64,
     /// Number of bytes that are durable.
     durable_end: u64,
+    /// Set until the first sync if earlier executions have written to the log. Their last entries
+    /// may not be durable.
+    has_unsynced_predecessor: bool,
     /// The durations of the latest sync, and of the one before.
     latest_sync_time: Duration,
     previous_sync_time: Duration,
@@ -82,6 +85,7 @@ impl Queue {
     /// Notes that a sync of `duration` has made the first `bytes` durable.
     fn on_synced(&mut self, bytes: u64, duration: Duration) {
         self.durable_end = bytes;
+        self.has_unsynced_predecessor = false;
         self.previous_sync_time = std::mem::replace(&mut self.latest_sync_time, duration);
         if self.lease.is_some() && self.lease_record_end <= bytes {
             self.durable_lease = self.lease;
@@ -144,11 +148,15 @@ impl Journal {
         // match.
         let id = random();
         table.header(Header::Journal).store(id, Release);
+        let queue = Queue {
+            has_unsynced_predecessor: position > 0,
+            ..Queue::default()
+        };
         Ok(Self {
             host: Arc::clone(host),
             table,
             id,
-            queue: Mutex::default(),
+            queue: Mutex::new(queue),
             position: Mutex::new(position),
         })
     }
@@ -294,14 +302,14 @@ impl Journal {
         self.send(&mut position, queue, Durability::Deferred)
     }
 
-    /// Ensures that the first `bytes` of this journal's records are durable, and returns the
-    /// position of the log's next entry.
+    /// Ensures that the entries of earlier executions and the first `bytes` of this journal's
+    /// records are durable, and returns the position of the log's next entry.
     fn sync_up_to(&self, bytes: u64) -> Result<u64> {
         // This lock serializes the writers, so that the threads that wait here share one sync.
         let mut position = lock(&self.position);
         let queue = lock(&self.queue);
         queue.check_not_failed()?;
-        if queue.durable_end >= bytes {
+        if queue.durable_end >= bytes && !queue.has_unsynced_predecessor {
             // Another thread's sync has covered these records.
             return Ok(*position);
         }
