@@ -169,6 +169,15 @@ impl Model<'_> {
         tokens
     }
 
+    fn deleted_tokens_in_open_file(&self) -> Vec<String> {
+        let path = self.job.open.as_ref().map(crate::procfs::path_of);
+        let bytes = path.and_then(|it| fs::read(it).ok()).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let mut tokens = self.deleted_tokens.clone();
+        tokens.retain(|it| text.contains(it));
+        tokens
+    }
+
     fn private_tree(&self) -> Tree {
         let mut tree = tree(&self.job.work);
         tree.remove(std::path::Path::new(SHARED));
@@ -212,7 +221,12 @@ impl Model<'_> {
                     Call::Unlink(_) | Call::Rename(..) => self.readable_tokens(),
                     _ => Vec::new(),
                 };
+                let mut overwritten = self.deleted_tokens_in_open_file();
                 let result = self.job.call(call, rights);
+                // As in a file with a name, the job may itself overwrite the second writer's data.
+                let remaining = self.deleted_tokens_in_open_file();
+                overwritten.retain(|it| call.needs_file() && !remaining.contains(it));
+                self.deleted_tokens.retain(|it| !overwritten.contains(it));
                 tokens.retain(|it| !contains(self.job.top.path(), it.as_bytes()));
                 self.deleted_tokens.extend(tokens);
                 result?;
