@@ -113,7 +113,7 @@ fn open_mappable(path: &Path, size: u64) -> Option<File> {
 /// or controls the path. In a user namespace, the owner does not distinguish root from other users.
 fn is_trusted(path: &Path, file: &Metadata, user: u32) -> bool {
     let is_protected = |it: &Metadata| it.mode() & (libc::S_IWGRP | libc::S_IWOTH) == 0;
-    // A symbolic link counts as writable by everybody.
+    // A symbolic link counts as world-writable.
     let is_protected_entry = |it: &Path| it.symlink_metadata().is_ok_and(|it| is_protected(&it));
     is_protected(file) && (file.uid() == user || path.ancestors().all(is_protected_entry))
 }
