@@ -24,6 +24,8 @@ use crate::timing::{Plan, repeat, seconds_of};
 const KILL_DELAY: Duration = Duration::from_millis(300);
 /// A resumed job is killed after this time. DMTCP can hang if it fails to restart one process.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
+/// The native run time of a job that is resumed, in seconds.
+const RESUMED_JOB_S: f64 = 4.0;
 
 /// A program that both systems run.
 struct Job {
@@ -127,7 +129,7 @@ fn compare(plan: &Plan, job: &Job) -> Result<Vec<Measurement>> {
     let rounds = plan.required_pairs;
     Ok(vec![
         compare_run_times(&lasting(plan.scale.choose(1.0, 12.0, 30.0))?, rounds)?,
-        compare_resumes(&lasting(4.0)?, rounds)?,
+        compare_resumes(&lasting(RESUMED_JOB_S)?, plan.pairs_for(RESUMED_JOB_S))?,
     ])
 }
 

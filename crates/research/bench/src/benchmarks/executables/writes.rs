@@ -74,7 +74,7 @@ for i in range($N): at = random.randrange(999000); print(f'>{i}\n' + g[at:at + 2
 esac"#;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let measure = |it| compare(plan, "executable-writes", it);
+    let measure = |it| compare(plan, "executable-writes", it, plan.required_pairs);
     WORKLOADS.into_iter().map(measure).collect()
 }
 
@@ -86,7 +86,9 @@ pub(crate) fn run_jobs(plan: &Plan) -> Result<Vec<Measurement>> {
         "bwa" => exists("bwa") && exists("samtools"),
         _ => true,
     };
-    let measure = |it| compare(plan, "executable-jobs", it);
+    let measure = |it @ (_, _, (_, seconds), ..): Workload| {
+        compare(plan, "executable-jobs", it, plan.pairs_for(seconds))
+    };
     JOBS.into_iter().filter(is_installed).map(measure).collect()
 }
 
@@ -108,14 +110,14 @@ fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<Usage> 
     shell(script)
 }
 
-fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> {
+fn compare(plan: &Plan, group: &str, workload: Workload, pairs: usize) -> Result<Measurement> {
     let (name, description, (sample, seconds), (required, goal), _) = workload;
     let size = match plan.scale.choose(true, false, false) {
         true => sample / 40,
         false => (f64::from(sample) * seconds / time(workload, sample, "")?.wall) as u32,
     };
     let (mut usages, mut native_times) = (Vec::new(), Vec::new());
-    for _ in 0..plan.required_pairs {
+    for _ in 0..pairs {
         usages.push(time(workload, size, "./plurix run --dir job")?);
         native_times.push(time(workload, size, "")?.wall);
     }
