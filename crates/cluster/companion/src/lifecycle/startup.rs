@@ -12,7 +12,9 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::OwnedFd;
+use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
+use std::thread::{self, Scope, ScopedJoinHandle};
 
 use plurix::checkpoint::CheckpointStore;
 use plurix::{Station, Transfer};
@@ -156,15 +158,20 @@ impl Startup {
             let mut code_digests = Digests::from(map.digests.hasher());
             let store = &mut self.store;
             let source = Mutex::new(ReadAhead::new(Source { store, map }));
-            let (files, code) = read_ahead_during(&source, state, || {
+            let restored = thread::scope(|scope| {
+                let read = || lock(&source).fill(&image.pages_loaded_first(index));
+                let reading = spawn_scoped(scope, "plurix-read", read)?;
                 let checkpoint = Some((&*state, &source as _));
                 let files = prepare_files(&mut self.host, launch, history, checkpoint)?;
-                Ok((files, index.find_identical_code(&mut code_digests)))
-            })?;
+                let compare = || index.find_identical_code(&mut code_digests);
+                let comparing = spawn_scoped(scope, "plurix-compare", compare)?;
+                // Reading starts threads, which could take the ids of the restored processes.
+                join(reading);
 
-            // Re-create the processes from the image, with the saved pages from the store.
-            let restored =
-                image.restore(namespaces, launch, files, index, &mut *lock(&source), code)?;
+                // Re-create the processes from the image, with the saved pages from the store.
+                let (pages, code) = (&mut *lock(&source), || join(comparing));
+                image.restore(namespaces, launch, files, index, pages, code)
+            })?;
             drop(source);
             map.digests.merge(code_digests);
             restored
@@ -319,22 +326,19 @@ fn prepare_files(
     Ok(files)
 }
 
-/// Calls `work`, while another thread has `source` fetch the first pages that the restore of
-/// `state` needs. Returns when both are done.
-///
-/// The restore must not begin earlier. Reading starts threads, which could take the ids that the
-/// restore has chosen for the program's processes.
-fn read_ahead_during<T>(
-    source: &Mutex<ReadAhead<Source<'_>>>,
-    state: &State,
-    work: impl FnOnce() -> Result<T>,
-) -> Result<T> {
-    std::thread::scope(|scope| {
-        let read = || lock(source).fill(&state.image.pages_loaded_first(&state.index));
-        let builder = std::thread::Builder::new().name("plurix-read".to_owned());
-        builder.spawn_scoped(scope, read).map_err(host_error)?;
-        work()
-    })
+/// Runs `work` on a new thread with this `name`.
+fn spawn_scoped<'scope, T: Send + 'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'scope,
+) -> Result<ScopedJoinHandle<'scope, T>> {
+    let builder = thread::Builder::new().name(name.to_owned());
+    builder.spawn_scoped(scope, work).map_err(host_error)
+}
+
+/// Waits for the result of `thread`.
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// Shows in the cluster's status that `checkpoint` is about to be restored, or, with `None`, that

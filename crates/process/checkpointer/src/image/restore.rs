@@ -39,8 +39,11 @@ impl Image {
     /// memory than `launch.room`.
     ///
     /// `pages` lists the stored pages, and `source` provides their contents, except for the files
-    /// in `code`. `files` must have been rolled back to this image. If a loader is returned, some
-    /// pages are still missing, and the caller must run the loader for the program to continue.
+    /// that `find_code` returns. That function is called once the first process exists, so the
+    /// search can run meanwhile. `files` must have been rolled back to this image.
+    ///
+    /// If a loader is returned, some pages are still missing, and the caller must run the loader
+    /// for the program to continue.
     ///
     /// # Errors
     /// [`crate::Error::Incompatible`] if this host lacks a file or a feature that the program
@@ -52,7 +55,7 @@ impl Image {
         files: Files,
         pages: &PageIndex,
         source: &mut dyn PageSource,
-        code: IdenticalCode,
+        find_code: impl FnOnce() -> IdenticalCode,
     ) -> Result<(ProcessTree, Option<Loader>)> {
         self.assert_consistent();
         self.assert_covered_by(pages);
@@ -61,6 +64,7 @@ impl Image {
         // memfds, System V objects, pseudo-terminals, and the file systems of containers.
         let mut unnamed = self.allocate_unnamed(&files)?;
         let (mut tree, socket) = self.spawn_empty_root(namespaces, launch, files)?;
+        let code = find_code();
         self.system_v.restore()?;
         let masters = self.terminals.restore()?;
         let unused_ids = self.hierarchy.unused_ids();

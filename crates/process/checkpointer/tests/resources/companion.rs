@@ -63,7 +63,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         Some(image) => {
             replies.write_all(b".")?;
             let index = pages.needed.clone();
-            let code = IdenticalCode::default();
+            let code = IdenticalCode::default;
             image.restore(namespaces, &launch, files, &index, &mut pages, code)?
         }
     };
