@@ -20,7 +20,7 @@ use std::process::{Child, ExitStatus};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use tracing::debug;
 
@@ -344,7 +344,8 @@ impl Process {
     }
 
     fn kill(&self) {
-        // Ignore errors, because the process may have exited already.
+        // The process may have exited already, or may not have started its group yet.
+        let _ = kill_process(self.pid, Signal::KILL);
         let _ = kill_process_group(self.pid, Signal::KILL);
     }
 

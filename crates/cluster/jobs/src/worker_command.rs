@@ -33,6 +33,8 @@ pub(crate) struct WorkerCommand {
     input: Option<io::Result<File>>,
     /// `None` unless this is a Rust job.
     rust: Option<job::Settings>,
+    /// Whether the job runs an unmodified executable.
+    is_companion: bool,
     /// Set until the first start of an unmodified job that runs on one station.
     is_first_execution: AtomicBool,
 }
@@ -75,6 +77,7 @@ impl WorkerCommand {
             _file: file,
             input,
             rust: is_rust.then(|| record.rust_settings()),
+            is_companion: false,
             is_first_execution: false.into(),
         })
     }
@@ -98,6 +101,7 @@ impl WorkerCommand {
             _file: None,
             input: None,
             rust: None,
+            is_companion: true,
             is_first_execution: false.into(),
         }
     }
@@ -122,14 +126,18 @@ impl WorkerCommand {
             None => Stdio::null(),
         };
 
-        // The process gets its own group, so that it can be killed together with its children.
         let mut command = Command::new(&self.path);
         command.arg0(&self.invocation.name);
         command.args(&self.invocation.arguments);
         if self.is_first_execution.swap(false, Ordering::Relaxed) {
             command.arg(FIRST_EXECUTION_OPTION);
         }
-        command.env_clear().stdin(input).process_group(0);
+        command.env_clear().stdin(input);
+        // The process gets its own group, so that it can be killed together with its children. A
+        // companion starts a session instead, which the leader of a group cannot do.
+        if !self.is_companion {
+            command.process_group(0);
+        }
         for variable in &self.invocation.environment {
             let mut parts = variable.as_bytes().splitn(2, |byte| *byte == b'=');
             let name = OsStr::from_bytes(parts.next().unwrap_or_default());

@@ -25,7 +25,7 @@ use crate::{CompanionError, host_error, lock};
 
 /// The format of the page map and of the state, which includes the image and the inventory. Raise
 /// the version when any of their types changes.
-pub(super) const FORMAT: Format = Format::new("process checkpoint", 19);
+pub(super) const FORMAT: Format = Format::new("process checkpoint", 20);
 
 /// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
 type Length = [u8; 8];

@@ -124,12 +124,17 @@ impl Namespaces {
 /// Returns only in the companion. The original process waits for it, and exits with the same
 /// status. Both die when `parent`, the process that started the original, exits.
 ///
+/// The original process starts a session without a terminal, which the companion shares with the
+/// job. Linux may schedule each session as a group (`sched(7)`), and a tracer that polls for events
+/// can yield its core only within its group.
+///
 /// The companion also gets a helper thread without capabilities, and a signalfd for SIGCHLD,
 /// SIGTERM, SIGINT and SIGHUP. `Namespaces::drain_signals` reads that signalfd, and redirects the
 /// latter three to the process group of the original if they come from outside the job.
 ///
 /// # Errors
-/// [`Error::Gone`] if `parent` has already exited.
+/// [`Error::Gone`] if `parent` has already exited, and [`Error::System`] if this process leads a
+/// process group.
 ///
 /// # Panics
 /// If the process has several threads.
@@ -140,6 +145,7 @@ pub fn enter_namespaces(parent: i32, isolation: Isolation) -> Result<Namespaces>
     // new `/proc` will hide.
     let _ = crate::CpuFeatures::of_host();
     let outer_pid = std::process::id();
+    process::setsid().context("start a session")?;
 
     ARE_PERMITTED.store(can_isolate(), Ordering::Relaxed);
     let needs_namespaces = isolation == Isolation::Private || !can_trace_children();

@@ -27,8 +27,8 @@ pub(crate) struct Spawn<'a> {
     pub(crate) umask: u32,
     /// Whether the program gets the capability to create threads with given ids.
     pub(crate) grants_capability: bool,
-    /// Whether the process gets its own session.
-    pub(crate) starts_session: bool,
+    /// Whether the process gets its own process group.
+    pub(crate) starts_group: bool,
     /// Whether address space randomization is off.
     pub(crate) has_fixed_layout: bool,
 }
@@ -75,8 +75,8 @@ impl Spawn<'_> {
         environment: &[*const c_char],
         inherited: &[c_int],
     ) -> io::Result<std::convert::Infallible> {
-        if self.starts_session {
-            process::setsid()?;
+        if self.starts_group {
+            process::setpgid(None, None)?;
         }
         process::fchdir(self.directory)?;
         process::umask(rustix::fs::Mode::from_raw_mode(self.umask));

@@ -352,6 +352,11 @@ impl ProcessTree {
                     return Ok(Outcome::Return(parent.into()));
                 }
             }
+            Translated::SessionId => {
+                if let Some(session) = translation::emulate_getsid(tracee, &call) {
+                    return Ok(Outcome::Return(session.into()));
+                }
+            }
             // `rt_sigreturn` from a signal handler that may have started on another CPU model. If
             // so, the vector registers in its frame are converted to this CPU's layout.
             Translated::SignalFrame => {

@@ -1,5 +1,5 @@
-//! The host name, the parent process and the [resources](super::resources) that a job sees. None
-//! of them changes when it is restored.
+//! The host name, the parent process, the session and the [resources](super::resources) that a job
+//! sees. None of them changes when it is restored.
 //!
 //! Scripts put the host name into the names of their files. Servers resolve it to find an address
 //! to listen on, so a job that has moved reads an `/etc/hosts` in which its name leads to the new
@@ -38,6 +38,8 @@ pub(crate) struct Identity {
     host_name: String,
     /// The id of the companion that has started the job's first process.
     parent: Pid,
+    /// The id of the session in which that process has started.
+    pub(super) session: Pid,
     pub(super) resources: Resources,
 }
 
@@ -47,6 +49,7 @@ impl Identity {
         Self {
             host_name: HOST_NAME.clone(),
             parent: std::process::id() as Pid,
+            session: translation::own_session(),
             resources,
         }
     }

@@ -230,6 +230,7 @@ impl ProcessTree {
             first_pid: pid,
             processes: Processes::default(),
             hot_sites: Default::default(),
+            stopped_groups: Default::default(),
             start_times: StartTimes::new(boot_clock_shift),
             monotonic_shift,
             paused_processes: Vec::new(),
@@ -289,8 +290,9 @@ impl ProcessTree {
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
-        // A restored process may already have a `/proc/PID/stat` open, whose text needs correcting.
         if start == Start::Restored {
+            super::translation::set_former_session(self.identity.session);
+            // A process may already have a `/proc/PID/stat` open, whose text needs correcting.
             for pid in self.ids() {
                 self.tasks.update_stat_watch(pid);
             }
@@ -395,7 +397,7 @@ pub(crate) fn start_idle(
         directory: root.as_fd(),
         umask: 0,
         grants_capability: false,
-        starts_session: false,
+        starts_group: false,
         has_fixed_layout: sys::can_fix_layout(),
     };
     let (pid, start_pipe) = start_traced(&spawn, clock_shifts)?;
@@ -431,7 +433,7 @@ fn create_child(
         descriptors: duplicate_above_targets(&skeleton.descriptors)?,
         directory: skeleton.directory,
         umask: skeleton.umask,
-        starts_session: true,
+        starts_group: true,
         has_fixed_layout: skeleton.has_fixed_layout,
         // A restore needs a capability to create threads with their former ids. In an unprivileged
         // user namespace, the child would otherwise lose it at `execve`.

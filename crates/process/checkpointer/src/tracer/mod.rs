@@ -33,6 +33,7 @@ mod launch;
 pub(crate) mod missing_pages;
 mod observed_calls;
 mod old_kernels;
+mod orphaned_groups;
 mod outside_commands;
 mod pause;
 mod polling;
@@ -118,6 +119,7 @@ pub struct ProcessTree {
     first_pid: Pid,
     pub(crate) processes: Processes,
     hot_sites: HotSites,
+    pub(crate) stopped_groups: orphaned_groups::StoppedGroups,
     pub(crate) start_times: StartTimes,
     /// The nanoseconds by which the job's monotonic clock is ahead of the companion's.
     monotonic_shift: i64,

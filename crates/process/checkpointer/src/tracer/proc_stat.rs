@@ -29,10 +29,14 @@ use crate::sys::abi::Buffer;
 use crate::sys::ptrace::{self, Syscall};
 
 /// Positions among the fields of a `stat` file that follow the name. See `proc_pid_stat(5)`.
-const ID_FIELDS: [usize; 4] = [1, 2, 3, 5];
+const ID_FIELDS: [usize; 3] = [1, 2, 5];
+const SESSION: usize = 3;
 const CPU_TIMES: usize = 11;
 const START_TIME: usize = 19;
 const ACTION: &str = "correct the times in /proc";
+
+/// Converts the kernel's id to the one that the job knows.
+type IdConversion = fn(Pid) -> Pid;
 
 /// The start times of a job's processes, in clock ticks since the boot of the job's first host.
 #[derive(Debug, Default)]
@@ -80,16 +84,21 @@ fn needs_correction(path: &Path) -> bool {
 }
 
 /// Converts the real id in `text` to the visible one.
-fn visible_id_text(text: &str) -> String {
-    let visible = text.parse().map(translation::visible);
+fn convert_id(text: &str, to_visible: IdConversion) -> String {
+    let visible = text.parse().map(to_visible);
     visible.map_or_else(|_| text.to_owned(), |it| it.to_string())
 }
 
 /// Translates the ids in the contents of a `status` file.
-fn status_text(text: &str) -> String {
-    const IDS: [&str; 7] = ["Tgid", "Pid", "PPid", "NStgid", "NSpid", "NSpgid", "NSsid"];
+fn status_text(text: &str, visible_session: IdConversion) -> String {
+    const IDS: [&str; 6] = ["Tgid", "Pid", "PPid", "NStgid", "NSpid", "NSpgid"];
     let convert = |line: &str| match line.split_once(":\t") {
-        Some((name, id)) if IDS.contains(&name) => format!("{name}:\t{}\n", visible_id_text(id)),
+        Some((name, id)) if IDS.contains(&name) => {
+            format!("{name}:\t{}\n", convert_id(id, translation::visible))
+        }
+        Some(("NSsid", id)) => {
+            format!("NSsid:\t{}\n", convert_id(id, visible_session))
+        }
         _ => format!("{line}\n"),
     };
     text.lines().map(convert).collect()
@@ -244,14 +253,19 @@ impl StartTimes {
         // The file's directory is named after the real id of the process or thread.
         let id_in_path = path.parent()?.file_name()?.to_str()?.parse().ok()?;
         // A container may have its own `/proc`, in which that is an inner id.
-        let id = if file.metadata().ok()?.dev() == fs::metadata("/proc").ok()?.dev() {
-            id_in_path
+        let has_inner_ids = file.metadata().ok()?.dev() != fs::metadata("/proc").ok()?.dev();
+        let (id, visible_session): (_, IdConversion) = if has_inner_ids {
+            let threads = tasks.by_id.keys().copied();
+            (
+                nested_ids::outer_id(reader.tid, id_in_path, threads),
+                |it| it,
+            )
         } else {
-            nested_ids::outer_id(reader.tid, id_in_path, tasks.by_id.keys().copied())
+            (id_in_path, translation::visible_session)
         };
         let contents = fs::read(procfs::path_of(file)).ok()?;
         if path.ends_with("status") {
-            return Some(status_text(&String::from_utf8_lossy(&contents)).into());
+            return Some(status_text(&String::from_utf8_lossy(&contents), visible_session).into());
         }
 
         let (name, kernel_fields) = split_stat(&contents)?;
@@ -260,10 +274,11 @@ impl StartTimes {
         let fields_text = kernel_fields.replace('t', "R");
         let mut fields = Vec::from_iter(fields_text.split(' ').map(str::to_owned));
 
-        // Translate the ids of the parent, the process group, the session and the foreground group.
+        // Translate the ids of the parent, the process group, the foreground group and the session.
         for index in ID_FIELDS {
-            fields[index] = visible_id_text(fields.get(index)?);
+            fields[index] = convert_id(fields.get(index)?, translation::visible);
         }
+        fields[SESSION] = convert_id(fields.get(SESSION)?, visible_session);
         // Correct the start time and, for a thread or process of the job, the CPU times.
         let start_time = fields.get_mut(START_TIME)?;
         let original_start_time = self.get(id, start_time.parse().ok()?);

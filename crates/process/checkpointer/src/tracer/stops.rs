@@ -86,6 +86,9 @@ impl ProcessTree {
             let _ = process.make_portable(task.id);
         }
         task.update_vdso_signal(stop, &process.vdso_code)?;
+        if stop == Stop::Suspended && tid == process.pid {
+            self.stopped_groups.on_suspended(&mut self.processes, tid);
+        }
         Ok(task.id)
     }
 
@@ -382,6 +385,7 @@ impl ProcessTree {
         };
         let pid = tid;
         self.events.polling.expect_forks();
+        self.stopped_groups.on_exit(&self.processes, &self.tasks);
         // A signal that the process has sent may still be pending, and is not from outside the job.
         sys::signal_origin::remember_member(pid);
         // Stop watching for its reads of `/proc/PID/stat`.

@@ -104,6 +104,8 @@ pub(crate) enum Translated {
     MemorySize,
     /// The id of the parent process, if that is the companion.
     ParentId,
+    /// The id of a session, which may be the companion's.
+    SessionId,
     /// A signal frame that another CPU model has written.
     SignalFrame,
 }

@@ -216,7 +216,8 @@ static TABLE: &[(&[c_long], Policy)] = &[
     (&[SYS_getppid], translated(ParentId)),
     (&[SYS_getpid], Policy::IDENTITY.ids(&[Id::Result]).exempt(Handler)),
     (&[SYS_gettid], Policy::IDENTITY.ids(&[Id::Result]).exempt(Stub)),
-    (&[SYS_getpgid, SYS_getsid], Policy::IDENTITY.ids(&[Id::Argument(0), Id::Result])),
+    (&[SYS_getpgid], Policy::IDENTITY.ids(&[Id::Argument(0), Id::Result])),
+    (&[SYS_getsid], translated(SessionId).ids(FIRST_IS_ID).when(&[stop_in(Restored, &[])])),
     (&[SYS_setpgid, SYS_kcmp], Policy::IDENTITY.ids(FIRST_TWO_ARE_IDS)),
     (&[SYS_ptrace, SYS_perf_event_open], Policy::IDENTITY.ids(&[Id::Argument(1)])),
     (&[

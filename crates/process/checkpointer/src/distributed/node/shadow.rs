@@ -130,11 +130,6 @@ impl Shadow {
         }
         let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
 
-        // Linux usually schedules each session as a group. In a session of their own, the threads
-        // yield to this process, but not to other programs. The call fails harmlessly if it is
-        // repeated.
-        let _ = rustix::process::setsid();
-
         raise_size_limits()?;
 
         // Start a traced process that stays stopped, and has the file as `MEMORY_DESCRIPTOR`.

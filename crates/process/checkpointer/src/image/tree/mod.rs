@@ -34,6 +34,7 @@ use crate::tracer::{
 use plan::{Action, INIT, Member};
 
 const ACTION: &str = "restore the program's process tree";
+const UNPLANNABLE: &str = "has sessions or process groups that cannot be constructed again";
 
 /// All processes of a job.
 #[derive(Debug, Serialize, Deserialize)]
@@ -89,6 +90,7 @@ impl SavedProcess {
         };
         stop_by_job_control(&mut tree.events, pid, unreported)?;
         tree.tasks.get(pid).is_suspended = true;
+        tree.stopped_groups.on_suspended(&mut tree.processes, pid);
         if unreported.is_none() {
             // Consume the new report, so that the parent does not get it twice.
             wait_as_parent(&mut tree.events, self.restored_parent(), pid, WSTOPPED)?;
@@ -116,9 +118,9 @@ impl State {
             return Self::of_traced(tree, stat).map(Some);
         }
 
-        // A child that the companion has started for itself is in the companion's session, which
-        // `/proc` shows as 0 if its leader is outside the PID namespace.
-        let is_of_companion = [0, companion.session].contains(&stat.session);
+        // The companion starts some untraced processes for itself. They stay in its session.
+        let has_parent_in_job = tree.processes.by_id.contains_key(&stat.ppid);
+        let is_of_companion = stat.session == companion.session && !has_parent_in_job;
         // No process of the job can wait for an orphan, so its zombie need not be saved.
         let is_dead_orphan = recorded_parent(stat, companion) == INIT && stat.state == 'Z';
         if is_of_companion || is_dead_orphan {
@@ -159,6 +161,7 @@ impl Hierarchy {
     /// which a restore reconstructs its parents, process groups and sessions.
     pub(super) fn capture(tree: &mut ProcessTree) -> Result<Self> {
         let companion = procfs::stat(std::process::id() as Pid)?;
+        let root = tree.id();
         let mut relations = BTreeMap::new();
         let mut processes = BTreeMap::new();
         // These are the companion's descendants.
@@ -170,10 +173,13 @@ impl Hierarchy {
             let parent = recorded_parent(&stat, &companion);
 
             // The `Member` is input for the plan, and the `SavedProcess` goes into the checkpoint.
+            let Some(session) = planned_session(&stat, &companion, root) else {
+                return unsupported(UNPLANNABLE);
+            };
             let member = Member {
                 parent,
                 group: stat.pgrp,
-                session: stat.session,
+                session,
             };
             let process = SavedProcess {
                 parent,
@@ -187,12 +193,11 @@ impl Hierarchy {
             processes.insert(pid, process);
         }
 
-        let root = tree.id();
         let inner_ids = processes
             .iter()
             .filter_map(|(pid, it)| Some((*pid, it.inner_id?)));
         let Some(actions) = pid_namespaces::plan(root, &relations, &inner_ids.collect()) else {
-            return unsupported("has sessions or process groups that cannot be constructed again");
+            return unsupported(UNPLANNABLE);
         };
         Ok(Self {
             root,
@@ -237,9 +242,6 @@ impl Hierarchy {
         on_restored(self.root, tree.id());
         on_restored(self.companion, std::process::id() as Pid);
 
-        // A session leader must get its terminal before it forks, so that its children inherit it.
-        // The root leads a session from the start. `acquire` finds the terminal by the saved id.
-        terminals.acquire(&mut tree.events, self.root)?;
         for &(saved_pid, action) in &self.actions {
             self.perform(
                 &mut tree.events,
@@ -248,6 +250,7 @@ impl Hierarchy {
                 containers,
                 ids,
             )?;
+            // A leader must get its terminal before it forks, so that its children inherit it.
             if let Action::StartSession = action {
                 terminals.acquire(&mut tree.events, saved_pid)?;
             }
@@ -371,6 +374,17 @@ fn recorded_parent(stat: &Stat, companion: &Stat) -> Pid {
         INIT
     } else {
         stat.ppid
+    }
+}
+
+/// Returns the id under which the [`plan`] knows the session of `stat`. The job starts in the
+/// `companion`'s session, for which the plan uses the id of the `root`. Returns `None` for a
+/// session that the root has started itself, after leaving its process group.
+fn planned_session(stat: &Stat, companion: &Stat, root: Pid) -> Option<Pid> {
+    match stat.session {
+        session if session == companion.session => Some(root),
+        session if session == root => None,
+        session => Some(session),
     }
 }
 

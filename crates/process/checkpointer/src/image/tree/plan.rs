@@ -7,6 +7,9 @@
 //! *creator* forks it in a restore, and need not be its final parent. `INIT` stands for the
 //! *companion*, the process that runs the job and adopts its orphans.
 //!
+//! The root inherits its session, and starts in a process group of its own. No action names that
+//! session, so the planner treats the root as its leader.
+//!
 //! **Invariant**: the kernel permits each action of a plan, and exactly the members remain.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

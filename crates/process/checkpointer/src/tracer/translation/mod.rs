@@ -12,6 +12,7 @@ mod calls;
 mod clock_offsets;
 mod ids;
 mod paths;
+mod session;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -24,6 +25,7 @@ pub(crate) use clock_offsets::{SHIFTED_CLOCKS, clock_shift};
 pub(super) use ids::{correct_id_if_new_thread, correct_sender};
 pub(crate) use ids::{has_sender, map_cpu_clock};
 pub(crate) use paths::map_proc_path;
+pub(super) use session::{emulate_getsid, own_session, set_former_session, visible_session};
 
 /// The real id of each restored thread, by its id in the image.
 static RESTORED: Mutex<BTreeMap<Pid, Pid>> = Mutex::new(BTreeMap::new());
