@@ -13,8 +13,8 @@ use crate::plurix_cli::find_executable;
 use crate::timing::{Plan, seconds_of};
 
 /// The name, the description, the size, the limits and the script of a workload. `$RUN` is
-/// empty or starts Plurix. The size is a sample value of `$N`, and the seconds that a native run
-/// should take after scaling it.
+/// empty or starts Plurix. The size is a minimum value of `$N`, and the seconds that a native run
+/// should take after scaling it up.
 type Workload = (&'static str, &'static str, (u32, f64), Limits, &'static str);
 
 /// The required ratio, if there is one, and the goal.
@@ -51,7 +51,7 @@ const JOBS: [Workload; 4] = [
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
     ("pipelines", "a shell loop runs $N short pipelines", (500, 4.0), (Some(1.5), 1.1),
      r#"$RUN bash -c "for i in \$(seq $N); do echo \$i | tr 1 2 >>out; done""#),
-    ("threads", "Python starts and joins $N threads", (10_000, 2.0), (Some(1.5), 1.1),
+    ("threads", "Python starts and joins $N threads", (20_000, 2.0), (Some(1.5), 1.1),
      r#"$RUN python3 -c "import threading
 for i in range($N): t = threading.Thread(target=int); t.start(); t.join()""#),
 ];
@@ -114,7 +114,10 @@ fn compare(plan: &Plan, group: &str, workload: Workload, pairs: usize) -> Result
     let (name, description, (sample, seconds), (required, goal), _) = workload;
     let size = match plan.scale.choose(true, false, false) {
         true => sample / 40,
-        false => (f64::from(sample) * seconds / time(workload, sample, "")?.wall) as u32,
+        false => {
+            let factor = seconds / time(workload, sample, "")?.wall;
+            (f64::from(sample) * factor.max(1.0)) as u32
+        }
     };
     let (mut usages, mut native_times) = (Vec::new(), Vec::new());
     for _ in 0..pairs {
