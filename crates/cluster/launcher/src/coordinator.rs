@@ -24,8 +24,10 @@ use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::resume_gate::{self, Resumption};
 use crate::threads::{Sink, spawn};
 
-/// Bounds of the interval between two polls of the program's progress.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// Interval between two polls that move a program's bulk data.
+const STREAMING_INTERVAL: Duration = Duration::from_millis(1);
+/// Bounds of the interval between two other polls. More frequent ones would delay a restore.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(4);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
 /// After this long without a commit, the coordinator waits for one instead of polling.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
@@ -234,7 +236,7 @@ impl Coordinator {
     ) -> Result<(), AppError> {
         // The polls themselves move a streaming program's bulk data, so poll often.
         if self.app.is_streaming() {
-            std::thread::sleep(POLL_INTERVAL_MIN);
+            std::thread::sleep(STREAMING_INTERVAL);
             return Ok(());
         }
 
