@@ -39,6 +39,9 @@ const NAME: &str = "program";
 /// The streams count as fast for some time after this many bytes have passed between two polls.
 const STREAMING_BYTES: u64 = 256 << 10;
 const STREAMING_PERIOD: Duration = Duration::from_millis(50);
+/// Capacity of the cache of heap pages. The job's code and its streams pass through it only once,
+/// and each cached page of the code would have to be zeroed when the job ends.
+const CACHE_BYTES: u64 = 2 << 20;
 
 /// The heap record that identifies the job of this run.
 #[plain]
@@ -348,6 +351,10 @@ impl App for JobApp {
 
     fn is_streaming(&self) -> bool {
         Instant::now() < self.streaming_until
+    }
+
+    fn cache_bytes(&self) -> u64 {
+        CACHE_BYTES
     }
 
     /// Submits, continues or discards the job, as the command intends, and attaches to its output.

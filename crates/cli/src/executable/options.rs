@@ -230,7 +230,7 @@ impl StartOptions {
         }
         // A job that is in the heap already has its libraries.
         let bytes = bytes.filter(|_| intent == Intent::Run);
-        let unmodified = Unmodified::prepare(&mut submission, bytes.as_deref(), attachment, self)?;
+        let unmodified = Unmodified::prepare(&mut submission, bytes, attachment, self)?;
         Ok((submission, Some(unmodified)))
     }
 }

@@ -42,7 +42,7 @@ impl Unmodified {
     /// not collected, because the heap has it.
     pub(super) fn prepare(
         submission: &mut Submission,
-        executable: Option<&[u8]>,
+        executable: Option<Vec<u8>>,
         attachment: Attachment,
         start: &StartOptions,
     ) -> Result<Self, AppError> {

@@ -41,6 +41,12 @@ pub trait App: Send {
         false
     }
 
+    /// Returns the capacity of the page cache, in bytes, for the station that the other methods
+    /// get. By default, it is unlimited.
+    fn cache_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Called when the run is interrupted, after the last call of [`progress`](Self::progress).
     fn interrupt(&mut self, _station: &mut Station) -> Result<(), AppError> {
         Ok(())

@@ -121,7 +121,8 @@ impl Coordinator {
     /// Joins the cluster as an observer, sets up or resumes the program, waits until the stations
     /// have finished it, and returns its report. The caller repeats this after a lost session.
     fn run_session(&mut self) -> Result<Report, AppError> {
-        let options = observer_options(self.cluster.credentials.clone());
+        let mut options = observer_options(self.cluster.credentials.clone());
+        options.cache_bytes = self.app.cache_bytes();
         let mut station = join(&self.cluster.address(), &options, |_| {})?;
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
         // Catch up with the cluster, so that the following reads see all earlier commits.

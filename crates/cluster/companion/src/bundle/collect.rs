@@ -33,28 +33,28 @@ use crate::InheritedDescriptors;
 /// [`BundleError::Unsupported`] for a setuid executable, or a missing library or interpreter.
 pub fn bundle(
     path: &Path,
-    contents: &[u8],
+    contents: Vec<u8>,
     input: &crate::Input,
     descriptors: &InheritedDescriptors,
     options: BundleOptions,
 ) -> Result<Vec<u8>, BundleError> {
     // Find the ELF file to execute: the program itself, or the interpreter of a script.
-    let interpreter = if script::is_script(contents) {
+    let mut interpreter = if script::is_script(&contents) {
         Some(script::resolve(path)?)
     } else {
         None
     };
-    let (elf_path, elf) = match &interpreter {
-        Some(interpreter) => (interpreter.path(), &interpreter.elf[..]),
-        None => (path, contents),
-    };
-    reject_setuid(elf_path)?;
-    let loader_path_range = find_loader_path(elf_path, elf)?;
-
     // `files` concatenates the files, and the manifest records the byte range of each.
-    let mut files = elf.to_vec();
+    let (elf_path, mut files) = match &mut interpreter {
+        Some(it) => (it.path().to_owned(), std::mem::take(&mut it.elf)),
+        None => (path.to_owned(), contents),
+    };
+    let elf_path = elf_path.as_path();
+    reject_setuid(elf_path)?;
+    let loader_path_range = find_loader_path(elf_path, &files)?;
+
     let mut manifest = Manifest {
-        executable: 0..elf.len(),
+        executable: 0..files.len(),
         script: None,
         loader: None,
         libraries: Vec::new(),
@@ -80,7 +80,7 @@ pub fn bundle(
 
     // A static executable has neither a loader nor libraries.
     if let Some(path_range) = loader_path_range {
-        let loader = Path::new(OsStr::from_bytes(&elf[path_range.clone()]));
+        let loader = &PathBuf::from(OsStr::from_bytes(&files[path_range.clone()]));
         manifest.loader = Some(DynamicLoader {
             contents: append_file(&mut files, loader)?,
             path_range,
