@@ -10,7 +10,7 @@ use clap::Args;
 use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix::team::job::WorkerEnvironment;
 use plurix::{ErrorKind, Interrupt, Station};
-use plurix_jobs::{Obstacle, SlotRunner, SlotRunnerOptions};
+use plurix_jobs::{Obstacle, Prestarted, SlotRunner, SlotRunnerOptions};
 use plurix_launcher::cluster::Cluster;
 use plurix_launcher::{Alert, MemberId, checkpoint, resume_gate};
 use rustix::process::Signal;
@@ -67,6 +67,12 @@ pub(crate) struct Options {
     /// Let station 1 start unmodified executables, because its CPU has the fewest extensions.
     #[arg(long, hide = true)]
     prefer_first_station: bool,
+    /// With `--resume-id`, start the companion of an unmodified executable before joining.
+    #[arg(long, hide = true)]
+    prestart_companion: bool,
+    /// Wait for a byte on standard input before joining.
+    #[arg(long, hide = true)]
+    held: bool,
     /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
@@ -119,7 +125,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(lane, timeline)?;
 
-    let served = run_until_stopped(options, &config, &stop, &reporter);
+    let companion = prestart_companion(options, &config);
+    if options.held {
+        plurix_jobs::await_release();
+    }
+
+    let served = run_until_stopped(options, &config, companion, &stop, &reporter);
     if let Err(error) = &served
         && options.supervised.report_signals
         && let Some(obstacle @ Obstacle::CheckpointUnavailable) =
@@ -144,6 +155,25 @@ fn session_options(options: &Options) -> anyhow::Result<plurix::Options> {
     config.service_period = IDLE_PERIOD;
     config.credentials = options.server.credentials()?;
     Ok(config)
+}
+
+fn slot_options(options: &Options, config: &plurix::Options) -> SlotRunnerOptions {
+    SlotRunnerOptions {
+        address: options.server.address.clone(),
+        security_env: options.server.security.environment(),
+        credentials: config.credentials.clone(),
+        prefers_first_station: options.prefer_first_station,
+    }
+}
+
+/// Starts the companion of a resumed job in advance, if this station is likely to restore the job.
+fn prestart_companion(options: &Options, config: &plurix::Options) -> Option<Prestarted> {
+    let is_first = options.station == Some(1);
+    if !(options.prestart_companion && options.resume_id.is_some() && is_first) {
+        return None;
+    }
+    // The regular start reports a failure.
+    plurix_jobs::prestart_companion(&slot_options(options, config)).ok()
 }
 
 /// Lets `plurix run` decide whether its job can continue.
@@ -172,11 +202,12 @@ fn stop_after_checkpoint(cluster: Cluster, stop: Arc<StopSignal>) -> plurix_laun
 fn run_until_stopped(
     options: &Options,
     config: &plurix::Options,
+    mut companion: Option<Prestarted>,
     stop: &StopSignal,
     reporter: &Reporter,
 ) -> plurix::Result<()> {
     while !stop.is_requested() {
-        match run_session(options, config, stop, reporter) {
+        match run_session(options, config, companion.take(), stop, reporter) {
             Err(error) if stop.is_requested() && matches!(error.kind(), ErrorKind::Interrupted) => {
                 break;
             }
@@ -192,6 +223,7 @@ fn run_until_stopped(
 fn run_session(
     options: &Options,
     config: &plurix::Options,
+    companion: Option<Prestarted>,
     stop: &StopSignal,
     reporter: &Reporter,
 ) -> plurix::Result<()> {
@@ -215,23 +247,18 @@ fn run_session(
     if options.no_jobs {
         return station.serve(|_| Ok(stop.is_requested()));
     }
-    run_jobs(&mut station, options, config, stop, reporter)
+    let slots = SlotRunner::new(slot_options(options, config), companion);
+    run_jobs(&mut station, slots, options, stop, reporter)
 }
 
 /// Runs tasks and the worker processes of jobs, until the station is stopped or its session ends.
 fn run_jobs(
     station: &mut Station,
+    mut slots: SlotRunner,
     options: &Options,
-    config: &plurix::Options,
     stop: &StopSignal,
     reporter: &Reporter,
 ) -> plurix::Result<()> {
-    let mut slots = SlotRunner::new(SlotRunnerOptions {
-        address: options.server.address.clone(),
-        security_env: options.server.security.environment(),
-        credentials: config.credentials.clone(),
-        prefers_first_station: options.prefer_first_station,
-    });
     while !stop.is_requested() {
         let polled = station.snapshot();
         if let Some(warning) = slots.poll(station)? {

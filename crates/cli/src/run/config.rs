@@ -223,6 +223,9 @@ fn cluster_config(
     };
     let mut station_arguments = [&forwarded.security[..], &forwarded.logging].concat();
     let cache = options.station_cache_bytes;
+    if program.kind == ProgramKind::Unmodified {
+        station_arguments.push("--prestart-companion".into());
+    }
     station_arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
     Ok(plurix_launcher::Config {
         hosts,

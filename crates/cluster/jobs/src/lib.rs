@@ -26,6 +26,7 @@ mod host_obstacle;
 mod invocation_encoding;
 mod journal;
 mod output_reader;
+mod prestart;
 mod record;
 pub mod restart_policy;
 mod rust_job;
@@ -45,6 +46,7 @@ pub use host_obstacle::Obstacle;
 pub use output_reader::{Entry, OutputBatch, OutputReader, Stream};
 pub use plurix::cgroup::OomWatch;
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
+pub use prestart::{HELD_OPTION, Prestarted, await_release};
 pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,
 };
@@ -53,6 +55,7 @@ pub use slots::{await_predecessor, is_registered, register_process};
 pub use submit::{Submission, submit};
 pub use supervisor::is_suspended;
 pub use wait_reason::WaitReporter;
+pub use worker_command::prestart_companion;
 
 /// The environment variable with the path of the file that reserves the `--dir` of a run. Once
 /// another run has removed that file, the processes of this run must not write anything.

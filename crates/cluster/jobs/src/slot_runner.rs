@@ -23,7 +23,7 @@ use crate::supervisor::{Exit, Supervisor};
 use crate::unmodified::{UnmodifiedState, retry_submitted, suspension};
 use crate::worker_command::WorkerCommand;
 use crate::worker_exit::{Preserved, WorkerExit};
-use crate::{EXIT_EXCLUDED, JobExit, Obstacle, catalog, finish, slots};
+use crate::{EXIT_EXCLUDED, JobExit, Obstacle, Prestarted, catalog, finish, slots};
 
 /// A host that is excluded twice within this time has not advanced the job. The checkpoints in
 /// between prove nothing, because a program may be checkpointed just before it fails again.
@@ -61,6 +61,7 @@ pub struct SlotRunner {
     obstacles: Vec<(u64, Obstacle, String)>,
     /// How to start the workers of each job that this station has run.
     commands: BTreeMap<u64, Arc<WorkerCommand>>,
+    prestarted: Option<Prestarted>,
     exit_sender: Sender<WorkerExit>,
     exits: Receiver<WorkerExit>,
     collector: Collector,
@@ -79,11 +80,10 @@ struct Exclusion {
 
 impl SlotRunner {
     /// Creates the part of a station that runs the worker processes of jobs. It starts none until
-    /// [`poll`](Self::poll) is called.
+    /// [`poll`](Self::poll) is called. The first worker may be a
+    /// [`prestarted`](crate::prestart_companion) one.
     #[must_use]
-    pub fn new(mut options: SlotRunnerOptions) -> Self {
-        // Make a socket path absolute, because workers run in the job's working directory.
-        options.address = options.address.absolute();
+    pub fn new(options: SlotRunnerOptions, prestarted: Option<Prestarted>) -> Self {
         let (exit_sender, exits) = channel();
         Self {
             options,
@@ -92,6 +92,7 @@ impl SlotRunner {
             excluded: BTreeMap::new(),
             obstacles: Vec::new(),
             commands: BTreeMap::new(),
+            prestarted,
             exit_sender,
             exits,
             collector: Collector::default(),
@@ -122,6 +123,9 @@ impl SlotRunner {
         for record in &running {
             self.claim_slots(station, record)?;
             self.monitor_workers(station, record.number)?;
+        }
+        if self.understaffed_since.is_empty() {
+            self.prestarted = None;
         }
         self.collector.poll(station, &self.options)
     }
@@ -367,7 +371,9 @@ impl SlotRunner {
         if let Some(command) = self.commands.get(&job.number) {
             return Ok(Some(Arc::clone(command)));
         }
-        let command = Arc::new(WorkerCommand::load(station, job)?);
+        let mut command = WorkerCommand::load(station, job)?;
+        command.prestarted = self.prestarted.take().into();
+        let command = Arc::new(command);
         // If the job has ended during the download, its executable may have been freed, so the
         // downloaded bytes cannot be trusted.
         let running = station.transaction(|tx| running_record(tx, job.number))?;

@@ -9,18 +9,19 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use plurix::team::job::{self, environment};
 use plurix::{Ptr, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use crate::SlotRunnerOptions;
 use crate::invocation_encoding::Invocation;
 use crate::record::Record;
 use crate::rust_job::Capture;
 use crate::supervisor::Channel;
 use crate::unmodified::FIRST_EXECUTION_OPTION;
 use crate::unmodified::{COMPANION_COMMAND, UnmodifiedState};
+use crate::{Prestarted, SlotRunnerOptions};
 
 /// A job's executable, invocation and input, as available on this machine.
 #[derive(Debug)]
@@ -37,6 +38,18 @@ pub(crate) struct WorkerCommand {
     is_companion: bool,
     /// Set until the first start of an unmodified job that runs on one station.
     is_first_execution: AtomicBool,
+    /// A process that may serve as the next worker.
+    pub(crate) prestarted: Mutex<Option<Prestarted>>,
+}
+
+/// Starts the companion that restores the first job of a heap, in case this station gets that job.
+/// Pass it to [`SlotRunner::new`](crate::SlotRunner::new), with the same `options`.
+///
+/// # Errors
+/// If the process cannot be started.
+pub fn prestart_companion(options: &SlotRunnerOptions) -> io::Result<Prestarted> {
+    let (number, slot_index) = (1, 0);
+    Prestarted::spawn(WorkerCommand::companion().command(options, number, slot_index))
 }
 
 impl WorkerCommand {
@@ -79,6 +92,7 @@ impl WorkerCommand {
             rust: is_rust.then(|| record.rust_settings()),
             is_companion: false,
             is_first_execution: false.into(),
+            prestarted: Mutex::default(),
         })
     }
 
@@ -103,6 +117,7 @@ impl WorkerCommand {
             rust: None,
             is_companion: true,
             is_first_execution: false.into(),
+            prestarted: Mutex::default(),
         }
     }
 
@@ -115,7 +130,16 @@ impl WorkerCommand {
         number: u64,
         slot_index: usize,
     ) -> io::Result<(Child, Channel)> {
-        use environment::{JOB, JOIN, PARENT, SLOT};
+        let mut command = self.command(options, number, slot_index);
+        let prestarted = self
+            .prestarted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        if let Some((child, output)) = prestarted.and_then(|it| it.release_if_same(&command)) {
+            return Ok((child, Channel::Pipe(output)));
+        }
+
         let input = match &self.input {
             // Reopen the file, so that each process reads it from the beginning.
             Some(Ok(input)) => File::open(path_of(input))?.into(),
@@ -125,37 +149,7 @@ impl WorkerCommand {
             }
             None => Stdio::null(),
         };
-
-        let mut command = Command::new(&self.path);
-        command.arg0(&self.invocation.name);
-        command.args(&self.invocation.arguments);
-        if self.is_first_execution.swap(false, Ordering::Relaxed) {
-            command.arg(FIRST_EXECUTION_OPTION);
-        }
-        command.env_clear().stdin(input);
-        // The process gets its own group, so that it can be killed together with its children. A
-        // companion starts a session instead, which the leader of a group cannot do.
-        if !self.is_companion {
-            command.process_group(0);
-        }
-        for variable in &self.invocation.environment {
-            let mut parts = variable.as_bytes().splitn(2, |byte| *byte == b'=');
-            let name = OsStr::from_bytes(parts.next().unwrap_or_default());
-            let value = OsStr::from_bytes(parts.next().unwrap_or_default());
-            command.env(name, value);
-        }
-        command
-            .envs(options.security_env.clone())
-            .env(JOIN, options.address.to_string())
-            .env(JOB, number.to_string())
-            .env(SLOT, slot_index.to_string())
-            .env(PARENT, std::process::id().to_string());
-
-        // If this host lacks the job's directory, use `/`. In a temporary directory, other users
-        // could plant the files that the job reads.
-        let directory = Path::new(&self.invocation.directory);
-        let root = Path::new("/");
-        command.current_dir(if directory.is_dir() { directory } else { root });
+        command.stdin(input);
         let channel = if let Some(settings) = &self.rust {
             command.env(environment::TEAM, settings.to_string());
             Channel::Files(Capture::attach(&mut command)?)
@@ -169,6 +163,44 @@ impl WorkerCommand {
             Ok(child) => Ok((child, channel)),
             Err(error) => Err(io::Error::other(format!("cannot run {path}: {error}"))),
         }
+    }
+
+    /// Returns the command for the next worker in slot `slot_index` of job `number`, without its
+    /// standard streams.
+    fn command(&self, options: &SlotRunnerOptions, number: u64, slot_index: usize) -> Command {
+        use environment::{JOB, JOIN, PARENT, SLOT};
+        let mut command = Command::new(&self.path);
+        command.arg0(&self.invocation.name);
+        command.args(&self.invocation.arguments);
+        if self.is_first_execution.swap(false, Ordering::Relaxed) {
+            command.arg(FIRST_EXECUTION_OPTION);
+        }
+        command.env_clear();
+        // The process gets its own group, so that it can be killed together with its children. A
+        // companion starts a session instead, which the leader of a group cannot do.
+        if !self.is_companion {
+            command.process_group(0);
+        }
+        for variable in &self.invocation.environment {
+            let mut parts = variable.as_bytes().splitn(2, |byte| *byte == b'=');
+            let name = OsStr::from_bytes(parts.next().unwrap_or_default());
+            let value = OsStr::from_bytes(parts.next().unwrap_or_default());
+            command.env(name, value);
+        }
+        // A socket's path must be absolute, because the worker runs in the job's directory.
+        command
+            .envs(options.security_env.clone())
+            .env(JOIN, options.address.clone().absolute().to_string())
+            .env(JOB, number.to_string())
+            .env(SLOT, slot_index.to_string())
+            .env(PARENT, std::process::id().to_string());
+
+        // If this host lacks the job's directory, use `/`. In a temporary directory, other users
+        // could plant the files that the job reads.
+        let directory = Path::new(&self.invocation.directory);
+        let root = Path::new("/");
+        command.current_dir(if directory.is_dir() { directory } else { root });
+        command
     }
 }
 

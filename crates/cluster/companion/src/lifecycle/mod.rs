@@ -62,14 +62,18 @@ fn run(stage: &mut Stage) -> Result<()> {
     // replace.
     let environment = WorkerEnvironment::read()
         .map_err(|error| host_error(CompanionError::Environment(error.to_string())))?;
-    let isolation = if std::env::args_os().any(|argument| argument == FIRST_EXECUTION_OPTION) {
+    let has_option = |option| std::env::args_os().any(|argument| argument == option);
+    let isolation = if has_option(FIRST_EXECUTION_OPTION) {
         Isolation::Host
     } else {
         Isolation::Private
     };
     let namespaces = plurix_checkpointer::enter_namespaces(environment.parent, isolation)?;
-    let start = Instant::now();
     raise_descriptor_limit()?;
+    if has_option(plurix_jobs::HELD_OPTION) {
+        plurix_jobs::await_release();
+    }
+    let start = Instant::now();
 
     let job_number = environment.job;
     let slot = environment.slot;

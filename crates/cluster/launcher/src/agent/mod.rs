@@ -24,6 +24,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix::Status;
+use plurix_jobs::Prestarted;
 use rustix::process::Signal;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -47,6 +48,7 @@ use site::Site;
 
 /// Deadline for the checkpoint of a handover, which has to wait for the end of a phase.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const FIRST_STATION: MemberId = MemberId::Station(1);
 
 /// The handle of a running agent. Its last reply is [`Reply::Stopped`].
 pub(crate) struct Agent {
@@ -113,6 +115,7 @@ impl Agent {
             probe: Probe::spawn(site.cluster.clone(), report_status)?,
             supervisor: Supervisor::new(job, host),
             processes: BTreeMap::new(),
+            first_station: None,
             presence: None,
             final_commit: None,
             liveness: Arc::clone(&liveness),
@@ -159,6 +162,8 @@ struct Driver {
     host: usize,
     site: Site,
     processes: BTreeMap<MemberId, Process>,
+    /// The process that will serve as [`FIRST_STATION`] once the page servers are ready.
+    first_station: Option<Prestarted>,
     probe: Probe,
     presence: Option<Presence>,
     /// The argument of [`Request::Shrink`].
@@ -350,16 +355,28 @@ impl Driver {
         let job = self.supervisor.job();
         let mode = self.supervisor.start_mode();
         let command = self.site.command(job, member, mode);
-        match command.and_then(|it| Process::start(member, it, self.inputs.clone())) {
+        let prestarted = self.first_station.take_if(|_| member == FIRST_STATION);
+        match command.and_then(|it| Process::start(member, it, prestarted, self.inputs.clone())) {
             Ok(process) => {
                 self.reply(Reply::Member(member, Report::Started(process.pid())));
                 self.processes.insert(member, process);
+                self.prestart_first_station();
             }
             Err(error) => {
                 let cause = ExitCause::Code(EXIT_FATAL.into());
                 let event = Event::Exited(member, cause, error.to_string());
                 (self.inputs)(Input::Event(event));
             }
+        }
+    }
+
+    /// Lets the first station of a resumed local job load while its page servers are starting.
+    fn prestart_first_station(&mut self) {
+        let job = self.supervisor.job();
+        if job.is_local && job.is_resumed && !job.is_committed && self.first_station.is_none() {
+            let command = self.site.command(job, FIRST_STATION, StartMode::Normal);
+            // The regular start reports a failure.
+            self.first_station = command.ok().and_then(|it| process::prestart(it).ok());
         }
     }
 

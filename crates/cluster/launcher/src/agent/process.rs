@@ -3,11 +3,11 @@
 //! The *agent* supervises a job's *members* on one host: its stations (compute processes) and page
 //! servers. The *launcher* is the user's command, such as `plurix run`.
 
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, PipeReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 
-use plurix_jobs::OomWatch;
+use plurix_jobs::{OomWatch, Prestarted};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::SIGKILL;
 
@@ -31,30 +31,21 @@ pub(super) struct Process {
 impl Process {
     /// Starts `command` as the process of `member` (a station or page server). A thread passes each
     /// line of its output to `inputs`, and finally `Input::Closed`, by which the agent learns that
-    /// the process has exited.
+    /// the process has exited. A `prestarted` process is used if it runs the same command.
     pub(super) fn start(
         member: MemberId,
         mut command: Command,
+        prestarted: Option<Prestarted>,
         inputs: Sink<Input>,
     ) -> Result<Self> {
-        // A single pipe for stdout and stderr preserves the order of their lines.
-        let (reader, writer) = io::pipe()?;
+        add_supervision(&mut command);
         // This later distinguishes the OOM killer from other senders of SIGKILL.
         let oom = OomWatch::start();
-        let child = command
-            // The member only reports SIGTERM, so that the job can take a final checkpoint.
-            .arg("--report-signals")
-            // The member exits when this process does.
-            .arg(format!("--supervisor={}", std::process::id()))
-            // Name the file that reserves the data directory for this run. Page servers renew it.
-            .envs(crate::directory_lease::environment())
-            .stdin(Stdio::null())
-            .stdout(writer.try_clone()?)
-            .stderr(writer)
-            // Ctrl-C must reach only the launcher, which then shuts the members down gracefully.
-            .process_group(0)
-            .spawn()
-            .with_context(|| format!("cannot start {}", command.get_program().display()))?;
+        let (child, reader) = match prestarted.and_then(|it| it.release_if_same(&command)) {
+            Some(released) => released,
+            None => spawn_with_output(&mut command)
+                .with_context(|| format!("cannot start {}", command.get_program().display()))?,
+        };
         spawn("plurix-lines", move || {
             for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
                 let text = String::from_utf8_lossy(&line).trim_end().to_owned();
@@ -120,4 +111,30 @@ impl Process {
             Some(signal) => ExitCause::Signal(signal),
         }
     }
+}
+
+/// Starts `command` ahead of the call of [`Process::start`].
+pub(super) fn prestart(mut command: Command) -> io::Result<Prestarted> {
+    add_supervision(&mut command);
+    Prestarted::spawn(command)
+}
+
+/// Makes the member that `command` starts depend on this process.
+fn add_supervision(command: &mut Command) {
+    command
+        // The member only reports SIGTERM, so that the job can take a final checkpoint.
+        .arg("--report-signals")
+        // The member exits when this process does.
+        .arg(format!("--supervisor={}", std::process::id()))
+        // Name the file that reserves the data directory for this run. Page servers renew it.
+        .envs(crate::directory_lease::environment())
+        // Ctrl-C must reach only the launcher, which then shuts the members down gracefully.
+        .process_group(0);
+}
+
+/// Starts `command`. A single pipe for stdout and stderr preserves the order of their lines.
+fn spawn_with_output(command: &mut Command) -> io::Result<(Child, PipeReader)> {
+    let (reader, writer) = io::pipe()?;
+    command.stdin(Stdio::null()).stdout(writer.try_clone()?);
+    Ok((command.stderr(writer).spawn()?, reader))
 }
