@@ -3,8 +3,8 @@
 //! A resumed job needs a page server, a station and a companion, each of which depends on the one
 //! before. Loading the executable takes a large part of their start-up, and depends on nothing.
 //!
-//! The parent predicts the command, and starts it with [`HELD_OPTION`]. The process prepares itself,
-//! and waits in [`await_release`]. If the prediction was wrong, the parent kills it.
+//! The parent predicts the command, and starts it with [`HELD_OPTION`]. The process prepares
+//! itself, and waits in [`await_release`]. If the prediction was wrong, the parent kills it.
 //!
 //! **Invariant**: a process changes nothing outside itself until it is released.
 

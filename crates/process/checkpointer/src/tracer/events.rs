@@ -212,7 +212,9 @@ impl Events {
     /// meanwhile.
     pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
         ptrace::resume_to_syscall(tid, 0).context("resume the program")?;
-        self.poll_briefly_for(tid)?;
+        if self.polling.is_active {
+            self.poll_briefly_for(tid)?;
+        }
         self.wait_for(tid)?;
         let result = ptrace::syscall(tid).context("read a system call")?.result();
         // The event loop will not see the stop at this return, where it would convert a restored
@@ -222,11 +224,14 @@ impl Events {
     }
 
     /// Polls for an event of thread `tid` for a moment, and leaves it queued. Most system calls
-    /// return sooner than a sleeping core would wake up, so this is faster than blocking. Does
-    /// nothing unless events are frequent and a core is free.
-    fn poll_briefly_for(&mut self, tid: Pid) -> Result<()> {
+    /// return sooner than a sleeping core would wake up, so this is faster than blocking.
+    pub(super) fn poll_briefly_for(&mut self, tid: Pid) -> Result<()> {
+        // A source for one thread polls anyway, and cannot look for events without waiting.
+        if self.only_thread.is_some() {
+            return Ok(());
+        }
         let start = Instant::now();
-        while self.polling.is_active && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
+        while !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
             std::thread::yield_now();
         }
         Ok(())

@@ -264,6 +264,7 @@ impl BorrowedThread<'_> {
         };
         loop {
             ptrace::resume(tid, 0).context(RUN)?;
+            self.events.poll_briefly_for(tid)?;
             match self.events.wait_for(tid)? {
                 Stop::Signal(libc::SIGSTOP) if is_at_end()? => return Ok(()),
                 // A SIGCONT causes this stop, and discards pending SIGSTOPs. If the stub's own is
