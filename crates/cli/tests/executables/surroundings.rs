@@ -307,3 +307,16 @@ fn a_job_starts_without_ignored_signals() {
     let outcome = Sandbox::new().native("$PLURIX run grep SigIgn /proc/self/status");
     outcome.assert_prints("SigIgn:\t0000000000000000\n");
 }
+
+#[test]
+fn a_resume_uses_the_companion_that_it_has_started_in_advance() {
+    let sandbox = Sandbox::new();
+    let script = "echo point 1 >&2; until [ -e ../1 ]; do sleep 0.05; done
+        tr \"\\0\" \" \" </proc/$PPID/cmdline";
+    let mut run = sandbox.start(&format!("exec $PLURIX run --dir ../heap sh -c '{script}'"));
+    run.wait_for_log("point 1");
+    run.preempt();
+    let resumed = sandbox.run("touch ../1; $PLURIX resume ../heap");
+    resumed.assert_fails(0, RESTORED);
+    resumed.assert_prints("plurix companion --held ");
+}
