@@ -270,8 +270,9 @@ impl StartTimes {
 
         let (name, kernel_fields) = split_stat(&contents)?;
         // Show the state `t` (stopped by a tracer) as `R` (running), because a thread would always
-        // see `t` in its own file. All other fields are numbers.
-        let fields_text = kernel_fields.replace('t', "R");
+        // see `t` in its own file. A job control stop is `T`. All other fields are numbers.
+        let is_suspended = tasks.by_id.get(&id).is_some_and(|task| task.is_suspended);
+        let fields_text = kernel_fields.replace('t', if is_suspended { "T" } else { "R" });
         let mut fields = Vec::from_iter(fields_text.split(' ').map(str::to_owned));
 
         // Translate the ids of the parent, the process group, the foreground group and the session.

@@ -14,16 +14,25 @@ static char await_reply(void) {
     return value;
 }
 
+static int is_shown_as_stopped(pid_t pid) {
+    char path[64], state;
+    sprintf(path, "/proc/%d/stat", pid);
+    FILE *file = fopen(path, "r");
+    return file && fscanf(file, "%*d %*s %c", &state) == 1 && (state == 'T' || state == 't');
+}
+
 static void start_parent(void) {
     if (fork() != 0) return CHECK(await_reply() == 0);
     pid_t child = fork();
     if (child == 0) signal(SIGHUP, reply), setpgid(0, 0), raise(SIGSTOP), reply(SIGCONT);
     CHECK(waitpid(child, NULL, WUNTRACED) == child && write(replies[1], "", 1) == 1);
-    _exit(read(*requests, &(char){0}, 1) != 1);
+    _exit(read(*requests, &(char){0}, 1) != 1 || !is_shown_as_stopped(child));
 }
 
 static void verify(void) {
-    CHECK(write(requests[1], "", 1) == 1 && wait(NULL) > 0 && await_reply() == SIGHUP);
+    int status;
+    CHECK(write(requests[1], "", 1) == 1 && wait(&status) > 0 && status == 0);
+    CHECK(await_reply() == SIGHUP);
 }
 
 static void create(void) {
