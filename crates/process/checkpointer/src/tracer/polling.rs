@@ -21,11 +21,9 @@ pub(super) const SPIN: Duration = Duration::from_micros(50);
 /// Maximum time for which the event loop polls for the reply of an I/O thread. It covers a small
 /// write to a local file.
 pub(super) const REPLY_WINDOW: Duration = Duration::from_micros(120);
-/// If other threads have used the core for this long during yields, they need it. Sleeping then
+/// If other threads have used the core for this long during a yield, they need it. Sleeping then
 /// leaves them all of it, and gets it back sooner.
 pub(super) const TIME_SLICE: Duration = Duration::from_micros(500);
-/// A yield that takes longer has let another thread run.
-const QUICK_YIELD_MAX: Duration = Duration::from_micros(8);
 /// The first and the longest suspension of polling.
 const SUSPENSION_MIN: Duration = Duration::from_millis(1);
 const SUSPENSION_MAX: Duration = Duration::from_millis(500);
@@ -56,8 +54,6 @@ pub(super) struct Polling {
     suspension: Duration,
     /// Number of yields since the latest change of `suspension`.
     quick_yields: u32,
-    /// The time that other threads have run during recent yields, less what polling has saved.
-    displaced: Duration,
 }
 
 impl Polling {
@@ -116,20 +112,14 @@ impl Polling {
     /// Returns for how long polling must stop after a yield that has taken `duration`.
     ///
     /// Even an idle host has an occasional slow yield, for a kernel thread or a checkpoint. Only
-    /// repeated ones show that all cores are busy. Short-lived processes cause many moderately slow
-    /// yields instead of one long one, so the durations are added up.
+    /// repeated ones show that all cores are busy. A thread that runs for less than a time slice,
+    /// such as a new one that exits immediately, has lost nothing by the polling.
     fn suspension_after_yield(&mut self, duration: Duration) -> Option<Duration> {
-        if duration > QUICK_YIELD_MAX {
-            self.displaced += duration;
-            if self.displaced <= TIME_SLICE {
-                return None;
-            }
+        if duration > TIME_SLICE {
             self.suspension = (2 * self.suspension).clamp(SUSPENSION_MIN, SUSPENSION_MAX);
-            (self.quick_yields, self.displaced) = (0, Duration::ZERO);
+            self.quick_yields = 0;
             return Some(self.suspension);
         }
-        let saved = TIME_SLICE / QUICK_YIELDS_PER_HALVING;
-        self.displaced = self.displaced.saturating_sub(saved);
         self.quick_yields += 1;
         if self.quick_yields == QUICK_YIELDS_PER_HALVING {
             self.suspension /= 2;
@@ -152,14 +142,11 @@ mod tests {
     }
 
     #[test]
-    fn short_processes_on_the_same_core_suspend_polling_only_if_they_are_frequent() {
-        let is_suspended = |quick_yields_between: u32| {
-            let mut polling = Polling::default();
-            let round = (0..quick_yields_between).map(|_| Duration::ZERO);
-            let mut yields = round.chain([2 * SPIN]).cycle().take(100_000);
-            yields.any(|duration| polling.suspension_after_yield(duration).is_some())
-        };
-        assert_eq!([50, 1000].map(is_suspended), [true, false]);
+    fn short_threads_on_the_same_core_do_not_suspend_polling() {
+        let mut polling = Polling::default();
+        for _ in 0..100_000 {
+            assert_eq!(polling.suspension_after_yield(2 * SPIN), None);
+        }
     }
 
     #[test]
