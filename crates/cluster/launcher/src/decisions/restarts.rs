@@ -292,7 +292,7 @@ fn classify_exit(
 ) -> Result<Cause, Failure> {
     Ok(match exit {
         // These come first, because they are not fatal even while a local job is starting.
-        ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
+        ExitCause::Injected | ExitCause::StopSignal(_) | ExitCause::Killed => Cause::Interrupted,
         // While a local job is starting, a failure is due to the user's options or data directory.
         _ if cx.job.is_local && !cx.job.is_committed => {
             return Err(Failure::Error(reason.to_owned()));
@@ -302,8 +302,8 @@ fn classify_exit(
             return Err(Failure::Fatal(member, reason.to_owned()));
         }
         ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
-        // The process was killed from outside, or by this host because it did not respond.
-        ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
+        // This host has killed the process.
+        ExitCause::Unresponsive => Cause::Interrupted,
         // The process has reported an error.
         ExitCause::Code(1) => Cause::Error,
         // A page server runs no user code, so any crash is its own error.
