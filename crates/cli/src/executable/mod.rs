@@ -207,16 +207,11 @@ impl JobApp {
             self.inputs.adopt_variables(original);
         }
         let has_stored_code = job.language == Language::Unmodified && job.state == State::Running;
+        let mut changed = Vec::new();
         if has_stored_code {
-            let mut changed = Vec::from_iter(self.inputs.adopt_script(original, &self.submission));
+            changed.extend(self.inputs.adopt_script(original, &self.submission));
             if self.inputs.adopt_executable(original) {
                 changed.push(self.submission.path.display().to_string());
-            }
-            for path in changed {
-                eprint_line(format_args!(
-                    "warning: {path} has changed since the job started; the job continues with its \
-                     stored copy, so use a new --dir to run the new one"
-                ));
             }
         }
 
@@ -226,6 +221,12 @@ impl JobApp {
                 "the directory holds a job that differs from this command in {input}; repeat the \
                  original command to resume it, or use a new --dir"
             )));
+        }
+        for path in changed {
+            eprint_line(format_args!(
+                "warning: {path} has changed since the job started; the job continues with its \
+                 stored copy, so use a new --dir to run the new one"
+            ));
         }
         if has_stored_code && usize::from(self.submission.workers) > job.workers {
             eprint_line(format_args!(
