@@ -320,3 +320,48 @@ fn a_resume_uses_the_companion_that_it_has_started_in_advance() {
     resumed.assert_fails(0, RESTORED);
     resumed.assert_prints("plurix companion --held ");
 }
+
+#[test]
+fn signaling_its_whole_session_affects_only_the_job() {
+    let sandbox = Sandbox::new();
+    for signal in ["TERM", "KILL", "STOP"] {
+        let script = format!(
+            "sleep 1000 & for pid in $(pgrep -s 0); do [ $pid = $$ ] || kill -{signal} $pid; done
+            kill -KILL $!; sleep 1; echo done"
+        );
+        let outcome = sandbox.run(&format!("$PLURIX run sh -c '{script}'"));
+        outcome.assert_prints("done\n");
+        outcome.assert_logs("restarted", false);
+    }
+}
+
+#[test]
+fn a_restored_process_that_executes_its_replaced_file_gets_a_warning() {
+    for (replacement, is_replaced) in [("true", false), ("ln -f echo child", true)] {
+        let sandbox = Sandbox::new();
+        let child = "echo point 1 >&2; until [ -e ../1 ]; do sleep 0.05; done
+            exec /proc/self/exe -c :";
+        let mut run = sandbox.start(&format!(
+            "cp /bin/sh ../child; cp /bin/echo ../echo; chmod go-w ../child
+            exec $PLURIX run --dir ../heap sh -c '../child -c \"{child}\"; true'"
+        ));
+        run.wait_for_log("point 1");
+        run.preempt();
+        let resume = format!("(cd ..; {replacement}; touch 1); $PLURIX resume ../heap");
+        let resumed = sandbox.run(&resume);
+        resumed.assert_fails(0, RESTORED);
+        resumed.assert_logs("may have been replaced", is_replaced);
+    }
+}
+
+#[test]
+fn another_command_is_refused_without_a_promise_to_continue() {
+    let sandbox = Sandbox::new();
+    let mut run =
+        sandbox.start("exec $PLURIX run --dir ../heap sh -c 'echo point 1 >&2; sleep 1000'");
+    run.wait_for_log("point 1");
+    run.preempt();
+    let refused = sandbox.run("$PLURIX run --dir ../heap echo hello");
+    refused.assert_fails(1, "differs from this command");
+    refused.assert_logs("the job continues", false);
+}

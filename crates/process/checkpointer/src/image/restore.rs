@@ -65,6 +65,7 @@ impl Image {
         let mut unnamed = self.allocate_unnamed(&files)?;
         let (mut tree, socket) = self.spawn_empty_root(namespaces, launch, files)?;
         let code = find_code();
+        let identical_paths = code.paths();
         self.system_v.restore()?;
         let masters = self.terminals.restore()?;
         let unused_ids = self.hierarchy.unused_ids();
@@ -87,6 +88,12 @@ impl Image {
         tree.stop_signals = self.stop_signals.restored();
         let (channels, loader) =
             self.restore_memory_and_threads(&mut tree, launch, memory, &socket)?;
+        for image in &self.processes {
+            let executable = &mut image.target(&mut tree).state.executable;
+            // The job has its own copy of its first program.
+            executable.may_link_to_other_file =
+                executable.path != launch.path && !identical_paths.contains(&executable.path);
+        }
         // Repeat `IPC_RMID` only now, because it would destroy a segment that is not yet attached.
         self.system_v.remove_marked()?;
 

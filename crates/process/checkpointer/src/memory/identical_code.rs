@@ -10,7 +10,8 @@
 //! The owner of a mapped file can change the program's code at any time. A file that another user
 //! could have put at the path since the checkpoint is therefore never used.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::{File, Metadata};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
@@ -31,6 +32,11 @@ const READ_BYTES: u64 = 128 << 10;
 pub struct IdenticalCode(BTreeMap<ObjectId, File>);
 
 impl IdenticalCode {
+    /// Returns the paths of the files.
+    pub(crate) fn paths(&self) -> BTreeSet<OsString> {
+        self.0.keys().map(|id| id.name.clone()).collect()
+    }
+
     /// Removes the file that replaces object `id`, if there is one.
     pub(crate) fn take(&mut self, id: &ObjectId) -> Option<File> {
         self.0.remove(id)

@@ -203,10 +203,7 @@ impl ProcessTree {
         match classify(&call, caller) {
             // Refusing a call is the task of the seccomp filter, so nothing is left to do here.
             Treatment::Passes | Treatment::Refused => Ok(Outcome::Proceed),
-            Treatment::Observed(reason) => {
-                self.observe_entry(host, tracee, call, reason)?;
-                Ok(Outcome::Proceed)
-            }
+            Treatment::Observed(reason) => self.observe_entry(host, tracee, call, reason),
             Treatment::Logged(change) => {
                 self.change_logger().log_change(host, tracee, call, change)
             }
@@ -223,7 +220,7 @@ impl ProcessTree {
         tracee: Tracee,
         call: Syscall,
         reason: Observed,
-    ) -> Result<()> {
+    ) -> Result<Outcome> {
         let process = self.processes.get(tracee.pid);
         let task = self.tasks.get(tracee.tid);
         let rights = &mut self.file_calls.rights;
@@ -244,8 +241,10 @@ impl ProcessTree {
             }
             Observed::SendSignal { argument } => {
                 let signal = call.arguments[argument] as c_int;
-                let (processes, stop_signals) = (&mut self.processes, &mut self.stop_signals);
-                before_sending_signal(&self.tasks, processes, stop_signals, tracee, &call, signal);
+                let (processes, stops) = (&mut self.processes, &mut self.stop_signals);
+                let outcome =
+                    before_sending_signal(&self.tasks, processes, stops, tracee, &call, signal);
+                return Ok(outcome);
             }
             // The result could reveal a termination signal from outside the job.
             Observed::InspectSignals => {
@@ -309,7 +308,7 @@ impl ProcessTree {
             }
             Observed::PinnedDescriptor => fast_path::unpin_all(tracee)?,
         }
-        Ok(())
+        Ok(Outcome::Proceed)
     }
 
     /// Handles a system call whose result could differ after a restore, so that the program sees

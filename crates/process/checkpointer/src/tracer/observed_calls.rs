@@ -9,6 +9,7 @@ use libc::{SIGKILL, SYS_landlock_restrict_self, SYS_pidfd_send_signal, c_int};
 use plurix_undo::Recorder;
 
 use super::inject::has_stub;
+use super::processes::Recipients;
 use super::task::Task;
 use super::{
     Events, FileRights, Host, Process, Processes, StopSignals, Tasks, Tracee, fast_path,
@@ -16,6 +17,7 @@ use super::{
 };
 use crate::container::nested_ids;
 use crate::error::Result;
+use crate::files::Outcome;
 use crate::image;
 use crate::sys::ptrace::Syscall;
 use crate::sys::signal_origin;
@@ -54,6 +56,8 @@ pub(super) fn warn_if_enlarging_restored_memory(
 /// Notes that `sender` is about to send `signal` with `call`, so that the signal is not
 /// mistaken for one from outside the job. From outside, a termination signal would be hidden
 /// from the program, and a SIGKILL would count as a failure that needs a rollback.
+///
+/// Discards a signal for the companion, which `pkill -s 0` finds in the job's session.
 pub(super) fn before_sending_signal(
     tasks: &Tasks,
     processes: &mut Processes,
@@ -61,7 +65,7 @@ pub(super) fn before_sending_signal(
     sender: Tracee,
     call: &Syscall,
     signal: c_int,
-) {
+) -> Outcome {
     signal_origin::on_sending();
     // A signal from `sigqueue` names the id that a restored process knows, not the kernel's.
     signal_origin::remember_member(translation::visible(sender.pid));
@@ -74,6 +78,10 @@ pub(super) fn before_sending_signal(
         call.arguments[0] = recipient as u64;
     }
 
+    if Recipients::of(sender, &call).is_companion() {
+        return Outcome::Return(0);
+    }
+
     // The report of a death names no sender, so mark the recipients as expecting this one.
     if signal == SIGKILL {
         processes.before_kill(sender, &call);
@@ -83,6 +91,7 @@ pub(super) fn before_sending_signal(
     // `signal` is one of them, this restores the recipient's masks, so that it arrives.
     let recipient = call.arguments[0] as i32;
     stop_signals.before_send(tasks, recipient, signal);
+    Outcome::Proceed
 }
 
 /// Takes note of a call that is about to create [kernel state](kernel_state) which `/proc` does

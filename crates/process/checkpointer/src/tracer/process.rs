@@ -117,6 +117,10 @@ pub(crate) struct Executable {
     /// Whether `/proc/self/exe` is that of the job's first process, because it cannot be restored.
     #[serde(skip)]
     pub(crate) has_wrong_link: bool,
+    /// Whether a restore has pointed `/proc/self/exe` to a file that it could not recognize as the
+    /// one that the process runs.
+    #[serde(skip)]
+    pub(crate) may_link_to_other_file: bool,
 }
 
 impl Process {

@@ -264,7 +264,7 @@ pub(super) fn refuse_if_system_error(error: Error) -> Error {
 
 /// The processes that may receive a signal.
 #[derive(Debug, Clone, Copy)]
-enum Recipients {
+pub(super) enum Recipients {
     Process(Pid),
     Group(Pid),
     All,
@@ -273,7 +273,7 @@ enum Recipients {
 impl Recipients {
     /// Determines which processes may receive the signal that `sender` sends with `call`, which is
     /// `kill`, `pidfd_send_signal` or a similar call. In case of doubt, the answer is `All`.
-    fn of(sender: Tracee, call: &Syscall) -> Self {
+    pub(super) fn of(sender: Tracee, call: &Syscall) -> Self {
         let [target, _, _, flags, ..] = call.arguments.map(|it| it as i32);
         if call.number == libc::SYS_pidfd_send_signal {
             // The target is a pidfd, whose `fdinfo` shows the process id in decimal.
@@ -293,6 +293,12 @@ impl Recipients {
             // The id may be that of any thread of the process.
             tid => Self::Process(procfs::status(tid).map_or(tid, |status| status.tgid)),
         }
+    }
+
+    /// Returns whether the recipient is this process, or its parent, which leads the session.
+    pub(super) fn is_companion(self) -> bool {
+        let own_ids = [std::process::id() as Pid, super::translation::own_session()];
+        matches!(self, Self::Process(pid) if own_ids.contains(&pid))
     }
 }
 

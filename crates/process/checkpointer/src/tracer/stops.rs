@@ -264,6 +264,8 @@ impl ProcessTree {
         if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
+        let former = &self.processes.get(pid).executable;
+        let doubtful_file = former.may_link_to_other_file.then(|| former.path.clone());
         let stack = match self.tasks.get(pid).obstacle.clone() {
             None => self.prepare_new_program(host, pid)?,
             // The preparation may inject system calls. An obstacle to checkpoints may be the
@@ -274,6 +276,15 @@ impl ProcessTree {
             }
         };
         let executed_path = stack.as_ref().and_then(InitialStack::executed_path);
+        if let Some(file) = doubtful_file
+            && executed_path.is_some_and(|it| it.starts_with("/proc/") && it.ends_with("/exe"))
+        {
+            self.files.recorder.warn(format!(
+                "a process has executed /proc/self/exe, which leads to {}; that file may have been \
+                 replaced since the checkpoint, so check the results",
+                file.display()
+            ));
+        }
         let program = NewProgram {
             process: self.processes.get(pid),
             executed_path: executed_path.unwrap_or_default(),
