@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::{Outcome, RESTORED, Run, Sandbox};
+use super::{Outcome, RESTORED, RESTRICT, Run, Sandbox};
 use crate::common::signals::{process_tree, signal_all, signal_all_once};
 use crate::common::{concurrently, require_root, wait_until};
 use crate::launcher::script;
@@ -337,20 +337,28 @@ fn signaling_its_whole_session_affects_only_the_job() {
 
 #[test]
 fn a_restored_process_that_executes_its_replaced_file_gets_a_warning() {
-    for (replacement, is_replaced) in [("true", false), ("ln -f echo child", true)] {
+    let tools = Sandbox::with_program(RESTRICT, "");
+    let without_namespaces = format!("{} docker", tools.0.join("restrict"));
+    for (host, replacement, warnings) in [
+        ("", "true", 0),
+        ("", "ln -f echo child", 1),
+        (&without_namespaces, "true", 0),
+        (&without_namespaces, "ln -f echo child", 1),
+    ] {
         let sandbox = Sandbox::new();
         let child = "echo point 1 >&2; until [ -e ../1 ]; do sleep 0.05; done
-            exec /proc/self/exe -c :";
+            /proc/self/exe -c :; exec /proc/self/exe -c :";
         let mut run = sandbox.start(&format!(
             "cp /bin/sh ../child; cp /bin/echo ../echo; chmod go-w ../child
-            exec $PLURIX run --dir ../heap sh -c '../child -c \"{child}\"; true'"
+            exec {host} $PLURIX run --dir ../heap sh -c '../child -c \"{child}\"; true'"
         ));
         run.wait_for_log("point 1");
         run.preempt();
-        let resume = format!("(cd ..; {replacement}; touch 1); $PLURIX resume ../heap");
+        let resume = format!("(cd ..; {replacement}; touch 1); {host} $PLURIX resume ../heap");
         let resumed = sandbox.run(&resume);
         resumed.assert_fails(0, RESTORED);
-        resumed.assert_logs("may have been replaced", is_replaced);
+        let count = resumed.log.matches("may have been replaced").count();
+        assert_eq!(count, warnings, "{host}: {}", resumed.log);
     }
 }
 

@@ -91,7 +91,7 @@ impl Image {
         for image in &self.processes {
             let executable = &mut image.target(&mut tree).state.executable;
             // The job has its own copy of its first program.
-            executable.may_link_to_other_file =
+            executable.has_unverified_link =
                 executable.path != launch.path && !identical_paths.contains(&executable.path);
         }
         // Repeat `IPC_RMID` only now, because it would destroy a segment that is not yet attached.

@@ -120,7 +120,33 @@ pub(crate) struct Executable {
     /// Whether a restore has pointed `/proc/self/exe` to a file that it could not recognize as the
     /// one that the process runs.
     #[serde(skip)]
-    pub(crate) may_link_to_other_file: bool,
+    pub(crate) has_unverified_link: bool,
+}
+
+impl Executable {
+    /// Describes `/proc/self/exe` if it [is unverified](Self::has_unverified_link).
+    pub(super) fn unverified_link(&self) -> Option<UnverifiedLink> {
+        self.has_unverified_link.then(|| UnverifiedLink {
+            target: self.path.clone(),
+            is_translated: self.has_wrong_link,
+        })
+    }
+}
+
+/// A link `/proc/self/exe` that may lead to another program than the one that its process runs.
+#[derive(Debug)]
+pub(super) struct UnverifiedLink {
+    pub(super) target: OsString,
+    /// Whether the tracer replaces the link with its target in the process's system calls.
+    is_translated: bool,
+}
+
+impl UnverifiedLink {
+    /// Returns whether a call in which the kernel has seen `path` may have named the link.
+    pub(super) fn is_named_by(&self, path: &str) -> bool {
+        let is_link = path.starts_with("/proc/") && path.ends_with("/exe");
+        is_link || (self.is_translated && self.target == path)
+    }
 }
 
 impl Process {

@@ -8,6 +8,8 @@
 //! stays stopped (*parked*). A thread is *held* while it waits for pages that a restore is loading.
 //! A restored job may see other ids and clocks than the kernel has, which the tracer *translates*.
 
+use std::ffi::OsStr;
+
 use super::io_threads::{Call, Progress, Unparked};
 use super::missing_pages::{MissingPages, NeedsAllPages};
 use super::outside_commands::NewProgram;
@@ -264,8 +266,7 @@ impl ProcessTree {
         if pid == self.first_pid {
             self.allocations = Allocations::default();
         }
-        let former = &self.processes.get(pid).executable;
-        let doubtful_file = former.may_link_to_other_file.then(|| former.path.clone());
+        let unverified_link = self.processes.get(pid).executable.unverified_link();
         let stack = match self.tasks.get(pid).obstacle.clone() {
             None => self.prepare_new_program(host, pid)?,
             // The preparation may inject system calls. An obstacle to checkpoints may be the
@@ -276,14 +277,10 @@ impl ProcessTree {
             }
         };
         let executed_path = stack.as_ref().and_then(InitialStack::executed_path);
-        if let Some(file) = doubtful_file
-            && executed_path.is_some_and(|it| it.starts_with("/proc/") && it.ends_with("/exe"))
+        if let Some(link) = unverified_link
+            && executed_path.is_some_and(|path| link.is_named_by(path))
         {
-            self.files.recorder.warn(format!(
-                "a process has executed /proc/self/exe, which leads to {}; that file may have been \
-                 replaced since the checkpoint, so check the results",
-                file.display()
-            ));
+            self.warn_of_unverified_link(&link.target);
         }
         let program = NewProgram {
             process: self.processes.get(pid),
@@ -303,6 +300,18 @@ impl ProcessTree {
         };
         self.events.polling.on_executed(count_busy);
         Ok(())
+    }
+
+    /// Warns, once for each `target`, that executing `/proc/self/exe` may have run another program.
+    fn warn_of_unverified_link(&mut self, target: &OsStr) {
+        self.files.recorder.warn(format!(
+            "a restored process has executed its own file {} again, which may have been replaced \
+             since the checkpoint; check the results",
+            target.display()
+        ));
+        for process in self.processes.by_id.values_mut() {
+            process.executable.has_unverified_link &= process.executable.path != target;
+        }
     }
 
     /// Prepares process `pid`, which has just executed a program, for checkpoints. Returns the
