@@ -65,6 +65,20 @@ static void create(const char *name) {
     CHECK(write(file, name, 5) == 5 && fchmod(file, 0440) == 0 && close(file) == 0);
 }
 
+/* Changes new files before the mailbox has recorded their creation, with and without a stop. Each
+ * can reuse the inode of an empty file, whose grant would cover the first write. */
+static void change_new_files_immediately(int step) {
+    char name[32];
+    for (int i = 0; i < 40; i++) {
+        sprintf(name, "tree/new%d-%d", step, i);
+        int file = open("tree/empty", O_WRONLY | O_CREAT | O_EXCL, 0600);
+        CHECK(file >= 0 && close(file) == 0 && unlink("tree/empty") == 0);
+        file = open(name, O_WRONLY | O_CREAT | O_EXCL, 0600);
+        CHECK(i % 4 ? write(file, name, 5) == 5 : ftruncate(file, 5) == 0);
+        CHECK(close(file) == 0);
+    }
+}
+
 /* Replaces the wait at the second point, so that the failure finds the mailbox in use. */
 static void create_until_killed(void) {
     char name[32];
@@ -124,6 +138,7 @@ int main(void) {
         increment(step * 200 % BLOCKS);
         copy(step);
         use_long_paths(step);
+        change_new_files_immediately(step);
         append_and_overwrite(step % 3);
         extend_and_switch(step % 3);
         for (int i = 0; i < 20; i++) {

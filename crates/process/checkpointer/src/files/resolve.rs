@@ -8,7 +8,7 @@
 //! directory, or the descriptor that it has passed to a call such as `openat`.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -65,12 +65,15 @@ enum Target {
 }
 
 /// The directories in which one thread has recently changed entries. Checking that a path still
-/// leads to one of them takes a single system call.
+/// leads to one of them takes a single system call. The cache must not be used once the thread may
+/// have changed its root directory.
 #[derive(Debug)]
 pub(crate) struct DirectoryCache {
     pub(crate) tracee: Tracee,
     /// The thread's directory in `/proc`.
     proc_directory: File,
+    /// The thread's root directory. Reaching it through `/proc` would double the time of a lookup.
+    root: File,
     /// Each directory has the path that has led to it without a symbolic link.
     directories: BTreeMap<FileId, (PathBuf, Arc<File>)>,
     capacity: usize,
@@ -81,12 +84,12 @@ impl DirectoryCache {
     /// capacity is at most an eighth of this process's limit on descriptors.
     pub(crate) fn new(tracee: Tracee) -> io::Result<Self> {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let proc_path = format!("/proc/{}/task/{}", tracee.pid, tracee.tid);
+        let proc_directory = sys::open(proc_path, PATH_ONLY)?;
         Ok(Self {
             tracee,
-            proc_directory: sys::open(
-                format!("/proc/{}/task/{}", tracee.pid, tracee.tid),
-                PATH_ONLY,
-            )?,
+            root: openat(&proc_directory, "root", PATH_ONLY, 0.into())?.into(),
+            proc_directory,
             directories: BTreeMap::new(),
             capacity: limit.map_or(CACHED_MAX, |it| CACHED_MAX.min(it / 8)) as usize,
         })
@@ -97,16 +100,16 @@ impl DirectoryCache {
     ///
     /// A hit costs a single `stat`, instead of a lookup component by component.
     fn find(&self, call_directory: c_int, path: &Path) -> Option<(Arc<File>, Stat)> {
-        // Build the equivalent path relative to the thread's directory in `/proc`. `path` is empty
-        // or ends with a slash, so the appended `.` names the directory itself.
-        let mut via_proc = match call_directory {
-            _ if path.has_root() => "root/".into(),
-            AT_FDCWD => "cwd/".into(),
-            number => std::ffi::OsString::from(format!("fd/{number}/")),
+        // Build the equivalent path relative to a directory that this process has open. `path` is
+        // empty or ends with a slash, so the appended `.` names the directory itself.
+        let (start, mut relative): (_, OsString) = match call_directory {
+            _ if path.has_root() => (&self.root, ".".into()),
+            AT_FDCWD => (&self.proc_directory, "cwd/".into()),
+            number => (&self.proc_directory, format!("fd/{number}/").into()),
         };
-        via_proc.extend([path.as_os_str(), ".".as_ref()]);
+        relative.extend([path.as_os_str(), ".".as_ref()]);
         // An error and a missing directory both count as a miss.
-        let stat = Stat::at(&self.proc_directory, via_proc).ok().flatten()?;
+        let stat = Stat::at(start, relative).ok().flatten()?;
 
         // That `stat` has followed symbolic links for this process, and they may lead elsewhere for
         // the thread. So accept only the path under which the inode was cached, which had no links.

@@ -94,7 +94,11 @@ impl ProcessTree {
                 break;
             }
         }
-        Ok(self.ending.final_exit(&self.tasks))
+        let exit = self.ending.final_exit(&self.tasks);
+        if let Some(Exit::Code(_) | Exit::Signal(_)) = exit {
+            self.events.mailbox_barrier()();
+        }
+        Ok(exit)
     }
 
     /// Decides whether the loop sleeps in `waitpid`, given the time of the latest event.

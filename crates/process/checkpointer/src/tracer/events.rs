@@ -110,7 +110,14 @@ impl Events {
         fast_path::leave_handler(self.fast_path.as_ref(), tid, stop)
     }
 
-    /// Returns whether the mailbox is still recording the call of a thread that has stopped.
+    /// Returns a function that waits until the mailbox is no longer [busy](Self::is_mailbox_busy).
+    pub(super) fn mailbox_barrier(&self) -> impl FnOnce() + Send + use<> {
+        let fast_path = self.fast_path.as_ref();
+        let barrier = fast_path.map(|it| it.mailbox.recording_barrier());
+        move || barrier.map_or((), |wait| wait())
+    }
+
+    /// Returns whether the mailbox is still recording a call for which no thread waits.
     pub(super) fn is_mailbox_busy(&self) -> bool {
         let fast_path = self.fast_path.as_ref();
         fast_path.is_some_and(|it| it.mailbox.is_busy())

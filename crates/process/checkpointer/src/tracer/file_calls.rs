@@ -95,9 +95,12 @@ impl ChangeLogger<'_> {
         // which it assumes only for a single thread.
         let is_alone = self.tasks.by_id.len() == 1;
         let same_rights = self.file_calls.rights.cache_for(self.tasks.get(tracee.tid));
+        let await_mailbox = self.events.mailbox_barrier();
 
         // `execute` lets the stopped thread make its call, and returns the result.
         let work: Work = Box::new(move |execute| {
+            // This call may concern a file whose creation the mailbox is still recording.
+            await_mailbox();
             let mut thread = Thread {
                 tid: tracee.tid,
                 descriptor,

@@ -23,7 +23,7 @@ pub(crate) const SAVED: u64 = 368;
 pub(crate) const FRAME: u64 = 200;
 /// At the first of these offsets, and from the second on, the call has been made.
 pub(crate) const BUFFERED: u64 = DONE - 4;
-pub(crate) const DONE: u64 = 2944;
+pub(crate) const DONE: u64 = 3008;
 /// Distance below the stack pointer of the call's result, which is saved at [`DONE`]. The number of
 /// bytes to write follows it.
 pub(crate) const RESULT: u64 = FRAME + 16;
@@ -159,6 +159,7 @@ std::arch::global_asm!(
     appends = const slot::APPENDS,
     mailbox = const OUTPUT + mailbox::OFFSET,
     reply_cycles = const REPLY_CYCLES,
+    abandoned = const mailbox::ABANDONED as i64,
     mail_state = const 8 * word::STATE,
     mail_is_sleeping = const 8 * word::IS_SLEEPING,
     mail_result = const 8 * word::RESULT,
@@ -167,7 +168,7 @@ std::arch::global_asm!(
     mail_path_bytes = const 8 * word::PATH_WORDS,
     state_idle = const state::IDLE,
     state_posted = const state::POSTED,
-    state_executed = const state::EXECUTED,
+    state_failed = const state::FAILED,
     state_execute = const state::EXECUTE,
     state_proceed = const state::PROCEED,
     state_return = const state::RETURN,

@@ -206,6 +206,20 @@
 3:
 .endm
 
+# Waits until the server has recorded an abandoned call, on which this call may depend.
+.macro plurix_await_recording
+    movabs r8, {mailbox}
+    mov edi, {lock_tries}
+2:  cmp qword ptr [r8], {abandoned}
+    jne 3f
+    dec edi
+    jz .Lrefuse
+    mov eax, .LSCHED_YIELD
+    syscall
+    jmp 2b
+3:
+.endm
+
 .pushsection .rodata
 .globl plurix_handler
 .hidden plurix_handler
@@ -376,6 +390,7 @@ plurix_handler:
 .Lpost:
     cmp dword ptr [rip + .Lpid], 0
     je .Lrefuse
+    plurix_await_recording
     plurix_find_owner
     movabs r9, {mailbox}
     xor eax, eax
@@ -434,6 +449,7 @@ plurix_handler:
 
     # See the table of grants in the undo log.
 .Lfind_grant:
+    plurix_await_recording
     movabs rax, {hash}
     imul rax, [rsp - .Lstatus + {stx_ino}]
     shr rax, 64 - {hash_bits}
@@ -634,7 +650,12 @@ plurix_handler:
     cmp r9, r8
     jne .Lcheck_busy
     mov [r9 + {mail_result}], rax
-    plurix_exchange {state_executed}
+    test rax, rax
+    js 2f
+    mov qword ptr [r9], {abandoned}             # The server would only confirm a success.
+    xor r9d, r9d
+    jmp .Lreturn
+2:  plurix_exchange {state_failed}
     cmp edx, {state_return}
     jne .Lrefuse
 .Lleave_mailbox:

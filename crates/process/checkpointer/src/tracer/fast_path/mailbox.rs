@@ -9,14 +9,19 @@
 //! undo log needs the result too, it has the thread make the call in mid-recording (`EXECUTE`).
 //!
 //! ```text
-//!   IDLE ─▶ POSTED ─▶ SERVING ─┬─▶ EXECUTE ─▶ EXECUTED ─┬─▶ RETURN or REFUSE ─▶ IDLE
-//!                              ├────────────────────────┘
-//!                              └─▶ PROCEED
+//!   IDLE ─▶ POSTED ─┬─▶ EXECUTE ─▶ FAILED ─┬─▶ RETURN or REFUSE ─▶ IDLE
+//!                   ├──────────────────────┘
+//!                   └─▶ PROCEED
 //! ```
 //!
-//! **Invariant**: a thread that stops or dies meanwhile *abandons* its call. The tracer and the
-//! server then agree on whether the call has taken effect. Any process of the job can write to the
-//! mailbox, so it stays closed once one of them has changed its rights.
+//! A thread whose call has succeeded needs no further reply. It *abandons* the call: it leaves the
+//! result in the mailbox and continues, while the server finishes the recording and unlocks. The
+//! tracer does the same for a thread that stops or dies in any state.
+//!
+//! **Invariants**: the tracer and the server agree on whether an abandoned call has taken effect.
+//! Until it is recorded, no other change to a file starts, no checkpoint is taken, and the job does
+//! not end. Any process of the job can write to the mailbox, so it stays closed once one of them
+//! has changed its rights.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -25,7 +30,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use plurix_undo::{Recorder, SharedWords};
@@ -59,21 +64,23 @@ pub(crate) mod word {
 pub(crate) mod state {
     pub(crate) const IDLE: u64 = 0;
     pub(crate) const POSTED: u64 = 1;
-    pub(crate) const SERVING: u64 = 2;
-    pub(crate) const EXECUTED: u64 = 3;
-    /// Make the call, and report its result.
-    pub(crate) const EXECUTE: u64 = 4;
+    /// The thread has made the call, and has stored its error number as the result.
+    pub(crate) const FAILED: u64 = 2;
+    /// Make the call, and report a failure or abandon the call.
+    pub(crate) const EXECUTE: u64 = 3;
     /// Leave the mailbox, and make the call.
-    pub(crate) const PROCEED: u64 = 5;
-    pub(crate) const RETURN: u64 = 6;
+    pub(crate) const PROCEED: u64 = 4;
+    pub(crate) const RETURN: u64 = 5;
     /// Repeat the call with a stop.
-    pub(crate) const REFUSE: u64 = 7;
+    pub(crate) const REFUSE: u64 = 6;
 }
 
 /// The values of [`word::LOCK`] that identify no thread.
 const OPEN: u64 = 0;
 const CLOSED: u64 = u64::MAX;
-const ABANDONED: u64 = u64::MAX - 1;
+pub(crate) const ABANDONED: u64 = u64::MAX - 1;
+/// The value of [`word::RESULT`] if the thread has died. No system call returns it.
+const NO_RESULT: i64 = i64::MIN;
 /// The mailbox opens after this many calls of one thread that are less than [`IDLE_AFTER`] apart.
 const STREAK_MIN: u32 = 4;
 const IDLE_AFTER: Duration = Duration::from_millis(1);
@@ -88,8 +95,6 @@ const POLLS: u32 = 1024;
 #[derive(Debug)]
 struct Shared {
     words: SharedWords,
-    /// The result of a call that its thread has abandoned, or `None` if the thread has died.
-    abandoned_result: Mutex<Option<i64>>,
     is_disabled: AtomicBool,
     recorder: Arc<Recorder>,
 }
@@ -163,7 +168,6 @@ impl Mailbox {
         let words = SharedWords::map(file, (OFFSET + BYTES) as usize / 8)?;
         let shared = Arc::new(Shared {
             words,
-            abandoned_result: Mutex::default(),
             // The server and the calling thread both poll, which is pointless on a single core.
             is_disabled: (rustix::thread::sched_getaffinity(None)?.count() < 2).into(),
             recorder,
@@ -214,6 +218,17 @@ impl Mailbox {
         self.shared.is_abandoned()
     }
 
+    /// Returns a function that waits until the server has recorded any abandoned call.
+    pub(in crate::tracer) fn recording_barrier(&self) -> impl FnOnce() + Send + use<> {
+        let shared = Arc::clone(&self.shared);
+        move || {
+            let start = Instant::now();
+            while shared.is_abandoned() {
+                back_off(start.elapsed());
+            }
+        }
+    }
+
     /// Ends the posted call of a thread that has stopped or died, if `is_owner` recognizes that
     /// thread in the lock's value. The server gets `result` as the call's result, which is `None`
     /// if the thread has died.
@@ -222,7 +237,8 @@ impl Mailbox {
         let owner = lock.load(SeqCst);
         // The range excludes `OPEN`, `ABANDONED` and `CLOSED`, which identify no thread.
         if (1..ABANDONED).contains(&owner) && is_owner(owner) {
-            *self.shared.abandoned_result() = result;
+            let result = result.unwrap_or(NO_RESULT);
+            self.shared.word(word::RESULT).store(result as u64, SeqCst);
             lock.store(ABANDONED, SeqCst);
         }
     }
@@ -231,12 +247,6 @@ impl Mailbox {
 impl Shared {
     fn word(&self, index: usize) -> &AtomicU64 {
         &self.words[OFFSET as usize / 8 + index]
-    }
-
-    fn abandoned_result(&self) -> MutexGuard<'_, Option<i64>> {
-        self.abandoned_result
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_abandoned(&self) -> bool {
@@ -264,7 +274,6 @@ impl Shared {
     /// mailbox and returns once it is idle, disabled, or competing with other threads for a core.
     fn serve_until_closed(&self, preemption: &mut Preemption) {
         let lock = self.word(word::LOCK);
-        let state = self.word(word::STATE);
         let mut last_call_at = Instant::now();
         let mut last_yield_end = last_call_at;
         // The directories that the latest calling thread has used, which speed up its path lookups.
@@ -272,14 +281,11 @@ impl Shared {
         loop {
             // Spin for some tens of microseconds, or until a call is posted.
             let is_posted = self.spin_for_state(state::POSTED);
-            if self.is_abandoned() {
-                // The calling thread has stopped or died in mid-call, so unlock in its place.
-                state.store(state::IDLE, SeqCst);
-                lock.store(OPEN, SeqCst);
-            } else if is_posted {
-                state.store(state::SERVING, SeqCst);
+            if !self.unlock_if_abandoned() && is_posted {
                 let reply = self.serve(&mut cache);
-                self.reply(reply);
+                if !self.unlock_if_abandoned() {
+                    self.reply(reply);
+                }
                 // Use the idle time to record the writes to the previously created file.
                 self.run_recorder(|| Ok(self.recorder.collect_finished_file()?));
                 last_call_at = Instant::now();
@@ -299,6 +305,17 @@ impl Shared {
         }
     }
 
+    /// Unlocks the mailbox in the place of a thread that has abandoned its call. Returns whether
+    /// there was such a call.
+    fn unlock_if_abandoned(&self) -> bool {
+        let is_abandoned = self.is_abandoned();
+        if is_abandoned {
+            self.word(word::STATE).store(state::IDLE, SeqCst);
+            self.word(word::LOCK).store(OPEN, SeqCst);
+        }
+        is_abandoned
+    }
+
     /// Publishes the next `state`, and wakes the calling thread if it sleeps.
     fn reply(&self, state: u64) {
         self.word(word::STATE).store(state, SeqCst);
@@ -309,11 +326,12 @@ impl Shared {
         }
     }
 
-    /// Returns whether the state is `expected`, or becomes so within some tens of microseconds.
+    /// Returns whether the state becomes `expected`, or the call is abandoned, within some tens of
+    /// microseconds.
     fn spin_for_state(&self, expected: u64) -> bool {
         (0..POLLS).any(|_| {
             std::hint::spin_loop();
-            self.word(word::STATE).load(SeqCst) == expected
+            self.word(word::STATE).load(SeqCst) == expected || self.is_abandoned()
         })
     }
 
@@ -370,9 +388,9 @@ impl Shared {
     /// mailbox. If the outcome is a result for the call, stores that in the mailbox.
     fn prepare_reply(&self, outcome: Outcome) -> u64 {
         match outcome {
-            // The thread has made its call during the recording, so it must not do so again. It has
-            // stored the result in the mailbox itself.
-            Outcome::Proceed if self.word(word::STATE).load(SeqCst) == state::EXECUTED => {
+            // The call has failed during the recording, so the thread must not make it again. The
+            // thread has stored the result in the mailbox itself.
+            Outcome::Proceed if self.word(word::STATE).load(SeqCst) == state::FAILED => {
                 state::RETURN
             }
             Outcome::Proceed => state::PROCEED,
@@ -419,8 +437,8 @@ impl Shared {
         let Some(creation) = request.as_creation() else {
             return Ok(None);
         };
-        // The state leaves `SERVING` when the undo log lets the thread make its call.
-        let is_before_call = || self.word(word::STATE).load(SeqCst) == state::SERVING;
+        // The state leaves `POSTED` when the undo log lets the thread make its call.
+        let is_before_call = || self.word(word::STATE).load(SeqCst) == state::POSTED;
         match self.record_request(cache, &creation)? {
             // This is how the undo log answers if the file exists.
             Some(Outcome::Retry) if is_before_call() => Ok(None),
@@ -483,19 +501,20 @@ impl Shared {
     fn execute(&self) -> Option<i64> {
         self.reply(state::EXECUTE);
         let start = Instant::now();
-        while !self.spin_for_state(state::EXECUTED) {
-            if self.is_abandoned() {
-                // The thread has stopped or died, and the tracer has stored the result.
-                return *self.abandoned_result();
-            }
-            // The call may block on a slow file system, so go from yielding to ever longer sleeps.
-            let waited = start.elapsed();
-            if waited < IDLE_AFTER {
-                std::thread::yield_now();
-            } else {
-                std::thread::sleep(IDLE_AFTER.min(waited / 8));
-            }
+        while !self.spin_for_state(state::FAILED) {
+            back_off(start.elapsed());
         }
-        Some(self.word(word::RESULT).load(SeqCst) as i64)
+        let result = self.word(word::RESULT).load(SeqCst) as i64;
+        (result != NO_RESULT).then_some(result)
+    }
+}
+
+/// Pauses a thread that has `waited` this long for a file operation. That may block on a slow file
+/// system, so the pauses grow from yields to ever longer sleeps.
+fn back_off(waited: Duration) {
+    if waited < IDLE_AFTER {
+        std::thread::yield_now();
+    } else {
+        std::thread::sleep(IDLE_AFTER.min(waited / 8));
     }
 }
