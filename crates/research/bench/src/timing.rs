@@ -88,7 +88,7 @@ impl Plan {
     /// Returns the number of paired runs for a figure that has a requirement, if a native run takes
     /// `seconds`. Short runs vary more, so they get up to three times the usual number.
     pub(crate) fn pairs_for(&self, seconds: f64) -> usize {
-        const NATIVE_TOTAL_S: f64 = 120.0;
+        const NATIVE_TOTAL_S: f64 = 240.0;
         let most = self.required_pairs * self.scale.choose(1, 3, 3);
         ((NATIVE_TOTAL_S / seconds) as usize).clamp(self.required_pairs, most)
     }

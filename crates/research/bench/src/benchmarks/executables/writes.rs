@@ -86,8 +86,9 @@ pub(crate) fn run_jobs(plan: &Plan) -> Result<Vec<Measurement>> {
         "bwa" => exists("bwa") && exists("samtools"),
         _ => true,
     };
-    let measure = |it @ (_, _, (_, seconds), ..): Workload| {
-        compare(plan, "executable-jobs", it, plan.pairs_for(seconds))
+    let measure = |it @ (_, _, (_, seconds), (required, _), _): Workload| {
+        let pairs = required.map_or(plan.required_pairs, |_| plan.pairs_for(seconds));
+        compare(plan, "executable-jobs", it, pairs)
     };
     JOBS.into_iter().filter(is_installed).map(measure).collect()
 }
