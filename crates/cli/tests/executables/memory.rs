@@ -82,6 +82,15 @@ fn enlarging_a_restored_mapping_causes_a_warning_only_if_it_is_shared() {
 }
 
 #[test]
+fn huge_shared_mappings_with_few_used_pages_are_restored() {
+    let sandbox = Sandbox::with_program("sparse_mappings.c", "");
+    let mut run = sandbox.start(&format!("exec {RUN} ../sparse_mappings"));
+    run.wait_for_log("point 1");
+    run.wait_for_checkpoint();
+    recover(run);
+}
+
+#[test]
 fn snapshot_is_consistent_and_invisible() {
     let commands = [
         "--checkpoint-buffer 8MiB ../rewriter 40 40",

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 
-use super::open_files::{Collector, OpenFiles};
+use super::open_files::{Collector, OpenFiles, unnamed};
 use super::{
     Containers, Descriptors, Hierarchy, Image, Mapping, Mappings, ProcessImage, Resource as _,
     Resources, SystemV, Terminals, limits, mapping_attributes, mappings,
@@ -39,9 +39,10 @@ impl Image {
     /// program. `tracker` is that of the previous checkpoint, and is created if it is `None`.
     pub fn prepare(tree: &mut ProcessTree, tracker: &mut Option<Tracker>) -> Result<()> {
         tree.containers.refresh(&tree.processes.ids())?;
-        // Descriptors are not captured here, so no open deleted files or memfds are known.
-        let no_unnamed_files = &[];
-        let mappings = tree.for_each(|process| mappings::capture(process, no_unnamed_files))?;
+        // The checkpoint will read these files through their descriptors, so their mappings must
+        // not be copied as shared memory. Only an image uses the indexes.
+        let unnamed = Vec::from_iter(unnamed::list(&tree.processes.ids())?.enumerate());
+        let mappings = tree.for_each(|process| mappings::capture(process, &unnamed))?;
         let tracker = tracker.get_or_insert_with(|| Tracker::new(tree));
         tracker.update(tree, &mappings)?;
         // Also start a survey, to shorten the later pause. The undo log stays in its current epoch.

@@ -22,7 +22,12 @@ impl Class {
     /// returns its id. `size` is the number of semaphores or the bytes of a segment; a queue has
     /// none.
     pub(crate) fn create(self, key: c_int, size: u64, mode: c_int) -> io::Result<c_int> {
-        let flags = (libc::IPC_CREAT | libc::IPC_EXCL | mode) as u64;
+        // The program may have created a segment that exceeds the memory, and uses only a part.
+        let accounting = match self {
+            Self::Segment => libc::SHM_NORESERVE,
+            Self::Semaphores | Self::Queue => 0,
+        };
+        let flags = (libc::IPC_CREAT | libc::IPC_EXCL | accounting | mode) as u64;
         let (call, second_argument) = match self {
             Self::Semaphores => (libc::SYS_semget, size),
             // `msgget` takes no size, so its flags come second, and it ignores the third argument.

@@ -1,5 +1,6 @@
 //! The metadata of an open file without a name: a deleted file or a memfd.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
@@ -9,14 +10,16 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::{
-    MemfdFlags, SealFlags, Timespec, Timestamps, fcntl_add_seals, fcntl_get_seals, memfd_create,
+    MemfdFlags, OFlags, SealFlags, Timespec, Timestamps, fcntl_add_seals, fcntl_get_seals,
+    memfd_create,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
 use crate::error::{Context as _, Result, unsupported};
-use crate::files::{FileId, Location, Root};
+use crate::files::{FileId, Location, Root, is_unlinked};
 use crate::procfs;
+use crate::sys::{self, Pid};
 use crate::tracer::Target;
 
 /// An unnamed file, whose contents are stored as pages.
@@ -45,6 +48,22 @@ enum Origin {
 /// Returns whether `file` is sealed against all writes.
 pub(crate) fn is_write_sealed(file: &File) -> bool {
     fcntl_get_seals(file).is_ok_and(|it| it.contains(SealFlags::WRITE))
+}
+
+/// Returns an `O_PATH` descriptor of each deleted file or memfd that the paused `processes` have
+/// open.
+pub(crate) fn list(processes: &[Pid]) -> Result<impl Iterator<Item = File> + use<>> {
+    let mut links = BTreeMap::new();
+    for &pid in processes {
+        for file in OpenFile::list(pid)? {
+            if file.metadata.is_file() && is_unlinked(&file.path) && file.is_ordinary() {
+                links.insert(FileId::of(&file.metadata), file.link());
+            }
+        }
+    }
+    // A process may have been killed meanwhile.
+    let open = |link| sys::open(link, OFlags::PATH).ok();
+    Ok(links.into_values().filter_map(open))
 }
 
 /// Returns file `index` among the [`allocated`](Unnamed::allocate) files, which are sorted.
