@@ -29,6 +29,8 @@ enum {
     ISOLATED_BYTES_MAX = 100 << 10,
     /* glibc's bytes between two blocks. */
     HEADER_BYTES = 16,
+    /* Maximum number of spare blocks per thread. */
+    SPARES_MAX = 8,
 };
 
 struct site {
@@ -38,9 +40,18 @@ struct site {
     uint16_t recent, period;
 };
 
+/* Isolated blocks of one page that a thread has freed, and reuses. glibc's own per-thread cache
+ * does not serve `memalign`, and the primary thread's arena shares a page with settings that all
+ * other arenas read. A temporary block would move that page twice. */
+struct __attribute__((aligned(PAGE_BYTES))) spares {
+    size_t count;
+    void *blocks[SPARES_MAX];
+};
+
 static struct __attribute__((aligned(PAGE_BYTES))) {
     /* The tables. Each has whole pages. */
     struct site sites[1 << (TABLE_BITS + SITE_BITS)];
+    struct spares spares[1 << TABLE_BITS];
     /* The address of the thread-local variables of each table's thread. A new thread usually
      * reuses those of an earlier one, and so continues with its table. */
     _Atomic uintptr_t owners[1 << TABLE_BITS];
@@ -51,6 +62,7 @@ static uint16_t primary_limit;
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
     struct site *sites;
+    struct spares *spares;
     uint16_t limit;
 } own_table;
 
@@ -61,7 +73,7 @@ static void enable_isolation(void) {
     primary_limit = SITE_LIMIT + 2 * (threads < THREADS_MAX ? threads : THREADS_MAX);
 }
 
-/* Sets `own_table`. If all tables are taken, its limit remains zero. */
+/* Sets `own_table`. If all tables are taken, its limit remains zero, and it has no spares. */
 static __attribute__((noinline)) void claim_table(void) {
     own_table.sites = tables.sites;
     for (size_t index = 0; index < 1 << TABLE_BITS; index++) {
@@ -70,6 +82,7 @@ static __attribute__((noinline)) void claim_table(void) {
             owner = own_id;
         if (owner != own_id) continue;
         own_table.sites += index << SITE_BITS;
+        own_table.spares = &tables.spares[index];
         own_table.limit = self.is_primary ? primary_limit : SITE_LIMIT;
         return;
     }
@@ -101,7 +114,10 @@ static uint64_t *tag_of(void *block) {
 
 static void *isolate(struct site *site, size_t bytes) {
     size_t pages = (bytes + sizeof(uint64_t) + HEADER_BYTES + PAGE_BYTES - 1) / PAGE_BYTES;
-    void *block = memalign(PAGE_BYTES, pages * PAGE_BYTES - HEADER_BYTES);
+    struct spares *spares = own_table.spares;
+    void *block = pages == 1 && spares->count > 0
+                      ? spares->blocks[--spares->count]
+                      : memalign(PAGE_BYTES, pages * PAGE_BYTES - HEADER_BYTES);
     if (!block) return NULL;
     *tag_of(block) = first_tag(block) + (site - tables.sites);
     site->live++;
@@ -131,12 +147,18 @@ static void *isolating_calloc(size_t count, size_t size) {
 
 static void isolating_free(void *block) {
     struct site *site = site_of(block);
-    if (site) {
-        /* The store must not be optimized away, because another block may get this address. */
-        *(volatile uint64_t *)tag_of(block) = 0;
-        site->live--;
-    }
-    free(block);
+    if (!site) return free(block);
+    /* The store must not be optimized away, because another block may get this address. */
+    *(volatile uint64_t *)tag_of(block) = 0;
+    site->live--;
+
+    struct spares *spares = own_table.spares;
+    /* glibc may have added a remainder that is too small for another block. */
+    bool has_one_page = malloc_usable_size(block) < 2 * PAGE_BYTES - HEADER_BYTES;
+    if (spares && spares->count < SPARES_MAX && has_one_page)
+        spares->blocks[spares->count++] = block;
+    else
+        free(block);
 }
 
 /* glibc would free the unused part of an isolated block, which other blocks would then use. */

@@ -205,11 +205,17 @@ static bool replace(const struct importer *importer, void **address, void *repla
     return true;
 }
 
+static bool is_runtime(const struct dl_phdr_info *object) {
+    return contains(object, runtime.GOMP_parallel_start);
+}
+
 /* Returns whether `import`, which names `function`, may be replaced. */
 static bool is_replaceable(const struct importer *importer, struct import import,
                            const struct libc_function *function) {
     if (import.type != PLT_RELOCATION && import.type != GOT_RELOCATION) return false;
     if (function->kind != ALLOCATOR_FUNCTION && !function->original) return false;
+    /* The runtime's state of each thread is isolated too, but its other calls remain unchanged. */
+    if (function->kind != ALLOCATOR_FUNCTION && is_runtime(importer->object)) return false;
     if (function->kind == BARRIER_FUNCTION) return objects.has_known_barriers;
     if (function->kind == HOOKED_FUNCTION) return true;
 
@@ -236,10 +242,10 @@ static void redirect_openmp(struct importer *importer, struct import import) {
 }
 
 static void redirect_object(const struct dl_phdr_info *object) {
-    if (contains(object, redirect_object) || contains(object, runtime.GOMP_parallel_start)) return;
+    if (contains(object, redirect_object)) return;
     struct importer importer = read_headers(object);
     visit_imports(&importer, redirect_libc);
-    if (!runtime.object.dlpi_phnum || objects.is_unsupported) return;
+    if (!runtime.object.dlpi_phnum || objects.is_unsupported || is_runtime(object)) return;
     visit_imports(&importer, examine);
     if (!importer.uses_runtime) return;
     /* Imports from two places suggest a tool that intercepts some of the functions. */
@@ -272,7 +278,7 @@ static bool adopt_runtime(const struct dl_phdr_info *object, void *handle) {
 static void examine_possible_runtime(const struct dl_phdr_info *object) {
     const char *slash = strrchr(object->dlpi_name, '/');
     if (!dlopen || !slash || !strstr(slash, "omp")) return;
-    if (contains(object, runtime.GOMP_parallel_start)) return;
+    if (is_runtime(object)) return;
     void *handle = dlopen(object->dlpi_name, RTLD_LAZY | RTLD_NOLOAD);
     if (!handle) return;
     if (contains(object, dlsym(handle, "GOMP_parallel_start"))) {
