@@ -288,6 +288,8 @@ mutants! {
         RelyOnLeasedCopy = "rely-on-leased-copy", one in 1;
         /// A cache forgets a copy that was returned under a lease which has since ended.
         AcceptEndedLease = "accept-ended-lease", one in 1;
+        /// A thread waits for a timed push instead of requesting its page.
+        AwaitTimedPush = "await-timed-push", one in 1;
         /// A cache gives up a page although the page is pinned.
         IgnorePin = "ignore-pin", one in 1;
         /// An owner forgets a copy instead of invalidating it.

@@ -4,7 +4,7 @@ use std::ops::{Index, IndexMut};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Contents, Pages, Phase};
+use crate::{Contents, Micros, Pages, Phase};
 
 /// The index of a node, starting at zero, or [`MEMORY`].
 pub type NodeId = u16;
@@ -123,6 +123,9 @@ pub struct Request {
     pub claim: Claim,
     /// The phase in which it needs them. The request waits at the owner until that phase begins.
     pub phase: Phase,
+    /// Time for which the owner's threads compute in that phase before the request is served. It is
+    /// zero except for a timed push, which is dropped if that phase has passed.
+    pub delay: Micros,
     /// A logical time. A node's time slice defers only the requests that are younger than itself.
     pub age: u64,
 }

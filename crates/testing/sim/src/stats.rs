@@ -241,6 +241,8 @@ pub enum CoveragePoint {
         PagesPrefetched,
         /// A cache requested pages for a later phase.
         PushRequested,
+        /// A cache requested pages for the middle of a phase.
+        TimedPushRequested,
         /// A cache forwarded the request of another one.
         OwnerMissed,
         /// A node gave up pages for lack of memory.

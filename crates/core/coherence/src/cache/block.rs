@@ -114,6 +114,8 @@ pub(super) struct Block {
     pub(super) pushed_away: Recent,
     /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
     pub(super) contended: u64,
+    /// The pages that the threads needed again right after a [timed push](super::timed_push).
+    pub(super) used_throughout: Recent,
     /// The contended pages that were needed only for reading. Their invalidation is delayed.
     pub(super) invalidate_lazily: u64,
     /// Whether a thread has faulted on the block between two parallel regions.

@@ -3,19 +3,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Access, NodeId, Pages, Phase, Request};
+use crate::{Access, Micros, NodeId, Pages, Phase, Request};
 
 #[derive(Debug, Default)]
 pub(super) struct EarlyRequests {
     by_block: BTreeMap<u64, Vec<Request>>,
     /// The phase and the block of each request, and of some that have been cancelled.
     schedule: BTreeSet<(Phase, u64)>,
+    /// The requests that have a [delay](Request::delay). They are few.
+    timed: Vec<Request>,
 }
 
 impl EarlyRequests {
     /// Stores `request`. It is merged with a similar one, or a transfer would stay as fragmented as
     /// it was learned.
     pub(super) fn insert(&mut self, request: Request) {
+        if request.delay > 0 {
+            self.timed.push(request);
+            return;
+        }
         self.schedule.insert((request.phase, request.pages.block));
         let requests = self.by_block.entry(request.pages.block).or_default();
         let key = |it: &Request| (it.phase, it.requester, it.claim);
@@ -52,12 +58,28 @@ impl EarlyRequests {
         due
     }
 
+    /// Removes and returns the timed requests for `phase` whose delay is at most `passed`. Drops
+    /// those for earlier phases.
+    pub(super) fn take_timed(&mut self, phase: Phase, passed: Micros) -> Vec<Request> {
+        self.timed
+            .retain(|it| it.phase >= phase && it.pages.mask != 0);
+        let is_due = |it: &mut Request| it.phase == phase && it.delay <= passed;
+        Vec::from_iter(self.timed.extract_if(.., is_due))
+    }
+
+    /// Returns the shortest delay of the timed requests for `phase`.
+    pub(super) fn shortest_delay(&self, phase: Phase) -> Option<Micros> {
+        let of_phase = self.timed.iter().filter(|it| it.phase == phase);
+        of_phase.map(|it| it.delay).min()
+    }
+
     /// Cancels the requests of `requester` that are satisfied because it gets `access` to `pages`
     /// now. It no longer expects an answer to those, which could take the pages from another node.
     pub(super) fn cancel(&mut self, requester: NodeId, pages: Pages, access: Access) {
-        for request in self.by_block.get_mut(&pages.block).into_iter().flatten() {
+        let untimed = self.by_block.get_mut(&pages.block).into_iter().flatten();
+        for request in untimed.chain(&mut self.timed) {
             if request.requester == requester && Access::from(request.claim) <= access {
-                request.pages.mask &= !pages.mask;
+                request.pages.mask &= !request.pages.overlap(pages);
             }
         }
     }

@@ -145,6 +145,7 @@ fn eviction_request(requester: NodeId, pages: Pages) -> Request {
         claim: Claim::Write,
         // Phase zero has always begun, so the request does not wait for a barrier.
         phase: 0,
+        delay: 0,
         // This reserved value marks the request as an eviction.
         age: Request::EVICTION_AGE,
     }

@@ -17,7 +17,7 @@
 use std::ops::Range;
 
 use super::migratory::FaultKind;
-use super::update_push::Timing;
+use super::update_push::{Timing, Use};
 use super::{Cache, Fault, Frames, NO_OPTIONAL_PAGES};
 use crate::{Access, Claim, MEMORY, Micros, Pages, Request, ThreadId};
 
@@ -108,7 +108,7 @@ impl Cache {
         // `group` has the faulting page and, during a sweep over memory, the pages ahead of it.
         let group = self.track_sweep_and_group(fault, &mapping);
         let computing_time = self.waits.on_fault(now);
-        let predicted_faults = self.train_predictors(fault, group, computing_time);
+        let predicted_faults = self.train_predictors(fault, group, computing_time, now);
 
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
@@ -149,6 +149,7 @@ impl Cache {
         if is_only_write_protected {
             self.request_unprotection(page, group, mapping);
         } else if !is_on_its_way {
+            self.check_handover(page, now);
             self.update_contention(fault, now);
             self.update_thrashing(page);
             self.fetch(fault, group, mapping, now);
@@ -192,6 +193,7 @@ impl Cache {
         fault: Fault,
         group: Pages,
         computing_time: Micros,
+        now: Micros,
     ) -> Vec<(Pages, Access)> {
         let page = Pages::at(fault.address);
         let access = fault.access;
@@ -212,10 +214,16 @@ impl Cache {
         let next_faults = self.markov.on_fault(position, page, access, computing_time);
 
         // Learn how many barriers after their loss the pages are needed again.
-        let timing = self.timing_of(page, access);
+        let delay = self.delay_for_fault(now);
+        let first_use = Use {
+            access,
+            phase,
+            delay,
+            timing: self.timing_of(page, access, delay),
+        };
         let history = &mut self.blocks.of(page).history;
         for address in group.addresses() {
-            history.on_fault(Pages::at(address).mask, access, phase, timing);
+            history.on_fault(Pages::at(address).mask, first_use);
         }
         next_faults
     }
@@ -223,11 +231,14 @@ impl Cache {
     /// Classifies the latest fault. A write is *late* unless its page has just been read, or the
     /// phase is serial or has too many faults to observe each page. Other nodes may read the page
     /// before a late write, so that write must not be predicted along with a read.
-    fn timing_of(&self, page: Pages, access: Access) -> Timing {
+    ///
+    /// If a timed push with a `delay` suits the fault, a read before that push is not recent.
+    fn timing_of(&self, page: Pages, access: Access, delay: Micros) -> Timing {
+        let recent = if delay > 0 { delay } else { Micros::MAX };
         let is_prompt = access == Access::Read
             || self.arrivals.is_serial(self.phase)
             || self.has_many_faults()
-            || self.markov.has_just_read(page);
+            || self.markov.has_just_read(page, recent);
         if is_prompt {
             Timing::Prompt
         } else {
@@ -302,13 +313,17 @@ impl Cache {
         let is_long_slice = self.thrashing.is_long_slice();
         // This may be `Write` for a read fault, if a write will probably follow.
         let access = self.access_to_request(fault, now);
-        let block = self.blocks.of(page);
 
         // If the page was lost, learn how many phases later it is needed again. `train_predictors`
         // does so only for the fault's own access, and so misses a predicted write.
-        block
-            .history
-            .on_fault(page.mask, access, self.phase, Timing::Prompt);
+        let first_use = Use {
+            access,
+            phase: self.phase,
+            delay: self.delay_for_fault(now),
+            timing: Timing::Prompt,
+        };
+        let block = self.blocks.of(page);
+        block.history.on_fault(page.mask, first_use);
 
         // From the block's second fetch on, its never requested pages are *optional*: the owner
         // sends them along only if that is cheap. This counts the fetch, so it precedes the return.
@@ -443,6 +458,7 @@ impl Cache {
             optional,
             claim,
             phase: self.phase,
+            delay: 0,
             age,
         });
     }

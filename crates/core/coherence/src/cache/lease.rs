@@ -120,6 +120,7 @@ impl Cache {
             optional: NO_OPTIONAL_PAGES,
             claim: Claim::Write,
             phase: lease.until,
+            delay: 0,
             age: Request::OLDEST_AGE,
         };
         let in_use = self.retained(write, now);

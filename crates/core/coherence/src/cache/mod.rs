@@ -15,6 +15,7 @@
 //! fetched and kept here, as for a system call. A *relay* passes its copies of widely read
 //! (*popular*) pages on to its children in a tree of nodes, which relieves the pages' owner.
 
+mod arrivals;
 mod block;
 mod block_table;
 mod contention;
@@ -32,7 +33,10 @@ mod serve;
 mod snapshot;
 mod supply;
 mod sweep;
+#[cfg(test)]
+mod testing;
 mod thrashing;
+mod timed_push;
 mod update_push;
 mod waits;
 
@@ -45,6 +49,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Access, Claim, Contents, Message, Micros, NodeId, Pages, Phase, Request, Supply, ThreadId,
 };
+use arrivals::Arrivals;
 use block_table::BlockTable;
 use contention::RecentLosses;
 use early_requests::EarlyRequests;
@@ -59,7 +64,7 @@ use relay::Relay;
 use snapshot::Snapshot;
 pub use snapshot::{OwnedPages, Ownership};
 use thrashing::Thrashing;
-use update_push::Arrivals;
+use timed_push::TimedPushes;
 use waits::Waits;
 
 /// The mask of all pages of a block.
@@ -171,6 +176,7 @@ pub struct Cache {
     phase: Phase,
     arrived_phase: Option<Phase>,
     arrivals: Arrivals,
+    timed_pushes: TimedPushes,
     /// Number of faults in the current phase.
     phase_faults: u64,
     /// Number of lost pages that have returned without a fault.
@@ -392,6 +398,7 @@ impl Cache {
         self.thrashing.try_to_end_slice();
         self.hold_windows.expire(node_state, now);
 
+        let next_timed_request = self.queue_timed_requests(now);
         let has_more_to_serve = self.pin_and_serve(frames, now, send_budget)?;
 
         // Idle threads may be waiting for new data, which an outdated page would hide from them.
@@ -401,6 +408,7 @@ impl Cache {
         }
         let deadlines = [
             has_more_to_serve.then_some(now),
+            next_timed_request,
             self.thrashing.deadline(),
             self.outdated.first().map(|it| it.until),
             self.retention_deadline(now),

@@ -105,6 +105,10 @@ impl Cache {
         if relay == self.id || request.claim != Claim::Read {
             return request;
         }
+        // The owner may drop a timed request, so a parent must not wait for an answer to it.
+        if request.delay > 0 {
+            return request;
+        }
 
         self.mark_widely_copied_as_popular(request.pages);
         let redirected = self.pages_to_redirect(request);

@@ -23,7 +23,7 @@ impl Cache {
     /// queued, to be served by `advance`, and the rest is sent towards its owners.
     ///
     /// A request for a future phase is a prediction. It is set aside until this node's threads have
-    /// arrived at that phase.
+    /// arrived at that phase, and have computed for the request's delay.
     pub(super) fn route_request(&mut self, request: Request) {
         // This node asks its parent in the tree of nodes for widely read pages, and not the owner.
         let for_owners = if request.requester == self.id {
@@ -36,7 +36,7 @@ impl Cache {
             return;
         }
 
-        if self.is_due(&for_this_cache) {
+        if for_this_cache.delay == 0 && self.is_due(&for_this_cache) {
             self.queue.push(for_this_cache);
         } else {
             self.early_requests.insert(for_this_cache);

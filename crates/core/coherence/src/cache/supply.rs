@@ -13,6 +13,7 @@
 use plurix_wire::mutant::{self, Mutant};
 
 use super::block::Block;
+use super::update_push::Moment;
 use super::{Cache, Frames, Invalidation, NO_OPTIONAL_PAGES, Outdated};
 use crate::{Access, Claim, Contents, MEMORY, Message, Micros, Pages, Phase, Request, Supply};
 
@@ -316,14 +317,14 @@ impl Cache {
         // Advance requests are served at barriers, so the threads must take part in those.
         let has_barriers = self.arrived_phase.is_some();
         if has_barriers && !is_final {
-            self.request_in_advance(pages, access, phase);
+            self.request_in_advance(cause, access, phase);
         }
     }
 
-    /// Requests `pages`, to which the threads have lost `access` in `phase`, for the later phase in
-    /// which they were needed after earlier such losses. Their owner then sends them at the barrier
-    /// before that phase, which saves the faults.
-    fn request_in_advance(&mut self, pages: Pages, access: Access, phase: Phase) {
+    /// Requests the pages of `cause`, to which the threads have lost `access` in `phase`, for the
+    /// time at which they were needed after earlier such losses. Their owner then sends them before
+    /// that time, usually at a barrier, which saves the faults.
+    fn request_in_advance(&mut self, cause: Request, access: Access, phase: Phase) {
         // Losses are comparable only at the same position in the program, which the call sites of
         // the recent barriers identify. `None` means that the threads have not arrived at `phase`.
         let Some(position) = self.arrivals.position(phase) else {
@@ -331,14 +332,21 @@ impl Cache {
         };
 
         // The history records this loss, and predicts which pages need which access in which phase.
+        let pages = cause.pages;
+        let moment = Moment {
+            position,
+            phase,
+            is_at_barrier: cause.is_prediction() && cause.delay == 0,
+        };
         let history = &mut self.blocks.of(pages).history;
-        for prediction in history.on_loss(pages.mask, access, position, phase) {
+        for prediction in history.on_loss(pages.mask, access, moment) {
             self.route_request(Request {
                 requester: self.id,
                 pages: pages.with(prediction.mask),
                 optional: NO_OPTIONAL_PAGES,
                 claim: prediction.access.into(),
                 phase: prediction.phase,
+                delay: prediction.delay,
                 // The oldest timestamp keeps a busy owner from deferring the request.
                 age: Request::OLDEST_AGE,
             });

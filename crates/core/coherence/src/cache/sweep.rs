@@ -146,75 +146,16 @@ fn pages_ahead(page: u64, sweep: Sweep) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use super::*;
-    use crate::{BLOCK_BYTES, Contents, Frames, Invalidation, MEMORY, NodeState, PAGE_BYTES};
-
-    const ARRAY: Range<u64> = 0..32 * BLOCK_BYTES;
-
-    /// Memory that is always zero.
-    struct Zeros;
-
-    impl Frames for Zeros {
-        type Error = Infallible;
-
-        fn install(&mut self, _: Range<u64>, _: &[u8], _: Access) -> Result<(), Infallible> {
-            Ok(())
-        }
-
-        fn protect(&mut self, _: Pages, _: Access) -> Result<(), Infallible> {
-            Ok(())
-        }
-
-        fn read(&mut self, pages: Pages) -> Result<Contents, Infallible> {
-            Ok(Contents::with_zeros(pages, pages.mask, Vec::new()))
-        }
-
-        fn evict(&mut self, _: Pages) -> Result<(), Infallible> {
-            Ok(())
-        }
-
-        fn mapping(&self, _: u64) -> Range<u64> {
-            ARRAY
-        }
-    }
-
-    /// Delivers the messages of two nodes and the process's memory, until there are no more.
-    fn settle(caches: &mut [Cache; 3]) {
-        loop {
-            let mut messages = Vec::new();
-            for cache in caches.iter_mut() {
-                let Ok(_) = cache.advance(&mut Zeros, 0, NodeState::Idle, usize::MAX);
-                while let Some((receiver, message)) = cache.poll() {
-                    messages.push((cache.id, receiver, message));
-                }
-            }
-            if messages.is_empty() {
-                return;
-            }
-            for (sender, receiver, message) in messages {
-                let cache = caches.iter_mut().find(|it| it.id == receiver).unwrap();
-                let Ok(()) = cache.receive(&mut Zeros, sender, message, 0);
-            }
-        }
-    }
+    use crate::PAGE_BYTES;
+    use crate::cache::testing::{ARRAY, Cluster};
 
     /// Makes `node` read and then write each page of the array. Returns the number of faults.
-    fn update_array(caches: &mut [Cache; 3], node: usize) -> u64 {
+    fn update_array(cluster: &mut Cluster, node: usize) -> u64 {
         let mut faults = 0;
         for address in ARRAY.step_by(PAGE_BYTES as usize) {
             for access in [Access::Read, Access::Write] {
-                while !caches[node].is_mapped(address, access) {
-                    let fault = Fault {
-                        thread: 1,
-                        address,
-                        access,
-                    };
-                    let Ok(()) = caches[node].on_fault(&mut Zeros, fault, 0);
-                    settle(caches);
-                    faults += 1;
-                }
+                faults += cluster.access(node, address, access);
             }
         }
         faults
@@ -222,14 +163,11 @@ mod tests {
 
     #[test]
     fn an_array_that_returns_within_a_phase_does_not_fault_page_by_page() {
-        let mut caches = [0, 1, MEMORY].map(|id| Cache::new(id, Invalidation::Immediate));
-        for cache in &mut caches[..2] {
-            cache.on_arrival(1, 1);
-            let Ok(()) = cache.on_release(&mut Zeros, 1);
-        }
-        update_array(&mut caches, 0);
-        update_array(&mut caches, 1);
-        let faults = update_array(&mut caches, 0);
+        let mut cluster = Cluster::new();
+        cluster.pass_barrier();
+        update_array(&mut cluster, 0);
+        update_array(&mut cluster, 1);
+        let faults = update_array(&mut cluster, 0);
         // Without groups, each page faults twice.
         assert!(faults < ARRAY.end / PAGE_BYTES, "{faults} faults");
     }

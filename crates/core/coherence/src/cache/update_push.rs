@@ -10,62 +10,37 @@
 //! phase, and the owner pushes it with its barrier message (after Costa et al., "Running OpenMP
 //! applications efficiently on an everything-shared SDSM", JPDC 2006).
 //!
+//! A rule for a late use of a page that another node needs earlier in the same phase has a delay.
+//! It causes a [timed push](super::timed_push).
+//!
 //! Rules are learned only from faults. A lost page that comes back through read-ahead, or through a
 //! rule that is due for a check, therefore stays unmapped until a thread faults on it. A check
 //! begins with the ends of each range, and extends to the other pages only if an end is unused.
 //!
 //! Each `u64` *mask* has one bit for each page of a 64-page block. A *phase* is the interval
 //! between two barriers of the program. A page is *lost* when another node takes it. A *position*
-//! in the program is a hash of the call sites of the latest barriers.
+//! in the program is [derived](super::arrivals) from the call sites of the latest barriers.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use crate::{Access, ByAccess, Phase};
+use plurix_wire::mutant::{self, Mutant};
 
-/// Number of recent barriers whose call sites identify a position in the program.
-const CONTEXT: usize = 4;
-/// The call site that marks the join at the end of a parallel region.
-const JOIN_SITE: u64 = 0;
+use crate::{Access, ByAccess, Micros, Phase};
+
 /// Maximum number of rules per block.
 const RULES_MAX: usize = 64;
 /// The early uses of a rule that check it, and the interval between later checks.
 const CHECKS: [u64; 2] = [4, 32];
 const CHECK_INTERVAL: u64 = 256;
 
-/// The barriers at which the node's threads have recently arrived, oldest first.
-#[derive(Debug, Default)]
-pub(super) struct Arrivals(VecDeque<(Phase, [u64; CONTEXT])>);
-
-impl Arrivals {
-    /// Records the arrival at `phase` with its call `site` and the previous sites, newest first.
-    pub(super) fn push(&mut self, phase: Phase, site: u64) {
-        let mut sites = self.0.back().map_or([0; CONTEXT], |(_, sites)| *sites);
-        sites.rotate_right(1);
-        sites[0] = site;
-
-        let excess = self.0.len().saturating_sub(CONTEXT);
-        self.0.drain(..excess);
-        self.0.push_back((phase, sites));
-    }
-
-    /// Returns whether `phase` has begun with a join, after which only the primary thread runs.
-    pub(super) fn is_serial(&self, phase: Phase) -> bool {
-        let mut arrivals = self.0.iter();
-        arrivals.any(|(arrived, sites)| *arrived == phase && sites[0] == JOIN_SITE)
-    }
-
-    /// Identifies the position in the program at which `phase` begins, or returns `None` if the
-    /// threads have not arrived there. A phase without a recorded arrival is identified by its
-    /// distance to the next recorded one. Pages can leave for the phase after a join before its
-    /// fork, so the join identifies that phase until then.
-    pub(super) fn position(&self, phase: Phase) -> Option<u64> {
-        let next = self.0.iter().find(|(arrived, _)| *arrived >= phase);
-        let is_join_before = |it: &&(Phase, _)| it.0 + 1 == phase && self.is_serial(it.0);
-        let (arrived, sites) = next.or(self.0.back().filter(is_join_before))?;
-        let distance = arrived.wrapping_sub(phase);
-        Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((distance, sites)))
-    }
+/// When pages are lost.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Moment {
+    /// The position in the program at which the `phase` begins.
+    pub(super) position: u64,
+    pub(super) phase: Phase,
+    /// Whether the pages leave before the threads run in that phase.
+    pub(super) is_at_barrier: bool,
 }
 
 /// The pages that were lost in one phase, which began at a position in the program.
@@ -77,6 +52,8 @@ struct Loss {
     unused: ByAccess<u64>,
     /// The pages that have become unreadable.
     unreadable: u64,
+    /// The pages whose latest loss was at the barrier before the phase.
+    at_barrier: u64,
 }
 
 /// The pages in `mask` need `access` again `distance` phases after they are lost at `position`.
@@ -85,6 +62,8 @@ struct Rule {
     position: u64,
     distance: Phase,
     access: Access,
+    /// See [`Request::delay`](crate::Request::delay).
+    delay: Micros,
     mask: u64,
     learned_in: Phase,
     /// Number of phases in which the rule has applied, and the latest of them.
@@ -117,6 +96,7 @@ impl Rule {
         self.mask &= !checked;
         Prediction {
             phase: phase + self.distance,
+            delay: self.delay,
             access: self.access,
             mask: lost,
             checked,
@@ -153,10 +133,21 @@ pub(super) enum Timing {
     LateWrite,
 }
 
+/// A use of a page, which a fault has revealed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Use {
+    pub(super) access: Access,
+    pub(super) phase: Phase,
+    /// The delay of a timed push for this use, or zero if the use is too early for one.
+    pub(super) delay: Micros,
+    pub(super) timing: Timing,
+}
+
 /// Pages that have been requested for a phase, and have not been supplied since.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Prediction {
     pub(super) phase: Phase,
+    pub(super) delay: Micros,
     pub(super) access: Access,
     pub(super) mask: u64,
     /// The pages whose use is observed.
@@ -174,18 +165,11 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records that the threads have lost `access` to the pages in `mask` in `phase`, which has
-    /// begun at `position`.
+    /// Records that the threads have lost `access` to the pages in `mask` at `moment`.
     ///
     /// Returns the predictions of when those pages are needed again, from the rules that were
     /// learned for the same position. The caller requests the pages for those phases.
-    pub(super) fn on_loss(
-        &mut self,
-        mask: u64,
-        access: Access,
-        position: u64,
-        phase: Phase,
-    ) -> Vec<Prediction> {
+    pub(super) fn on_loss(&mut self, mask: u64, access: Access, moment: Moment) -> Vec<Prediction> {
         // Losing read access includes losing write access, but not the reverse.
         let lost = ByAccess {
             read: if access == Access::Read { mask } else { 0 },
@@ -195,23 +179,29 @@ impl History {
         // Forget the earlier losses of these pages, so that their next use is attributed to this
         // one.
         self.forget_losses(mask);
-        self.record_loss(lost, position, phase);
+        self.record_loss(lost, moment);
 
         // The rules choose again with which of these pages they are checked.
         self.checked &= !mask;
-        let predictions = self.apply_rules(lost, position, phase);
+        let predictions = self.apply_rules(lost, moment);
+
+        // The owner may have dropped the timed requests for earlier phases.
+        self.predictions
+            .retain(|it| it.delay == 0 || it.phase >= moment.phase);
         self.predictions.extend(&predictions);
         predictions
     }
 
-    /// Returns the predictions of the rules for `position` about the pages that were `lost` in
-    /// `phase`. Adds the pages with which those rules are checked to `checked`.
-    fn apply_rules(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) -> Vec<Prediction> {
+    /// Returns the predictions of the rules about the pages that were `lost` at `moment`. Adds the
+    /// pages with which those rules are checked to `checked`.
+    fn apply_rules(&mut self, lost: ByAccess<u64>, moment: Moment) -> Vec<Prediction> {
         let mut predictions = Vec::new();
         for rule in &mut self.rules {
             let lost_of_rule = rule.mask & lost[rule.access];
-            if rule.position == position && lost_of_rule != 0 {
-                let prediction = rule.apply(lost_of_rule, phase);
+            // A page returns at most once within a phase, or two nodes could push it back and forth.
+            let is_in_time = rule.distance > 0 || moment.is_at_barrier;
+            if rule.position == moment.position && is_in_time && lost_of_rule != 0 {
+                let prediction = rule.apply(lost_of_rule, moment.phase);
                 self.checked |= prediction.checked;
                 predictions.push(prediction);
             }
@@ -220,57 +210,78 @@ impl History {
         predictions
     }
 
-    /// Records that the threads have `lost` read or write access to pages in `phase`, which has
-    /// begun at `position` in the program. The pages count as unused until their next fault, which
-    /// then reveals how many phases after such a loss they are needed.
+    /// Records that the threads have `lost` read or write access to pages at `moment`. The pages
+    /// count as unused until their next fault, which then reveals how many phases after such a loss
+    /// they are needed.
     ///
     /// All losses of one phase share an entry. Its `unused` masks shrink as the pages are used,
     /// whereas `unreadable` keeps all pages that have lost read access.
-    fn record_loss(&mut self, lost: ByAccess<u64>, position: u64, phase: Phase) {
+    fn record_loss(&mut self, lost: ByAccess<u64>, moment: Moment) {
+        let (position, phase) = (moment.position, moment.phase);
+        let at_barrier = if moment.is_at_barrier { lost.write } else { 0 };
         match self.losses.last_mut() {
             Some(last) if (last.phase, last.position) == (phase, position) => {
                 last.unused.read |= lost.read;
                 last.unused.write |= lost.write;
                 last.unreadable |= lost.read;
+                last.at_barrier = last.at_barrier & !lost.write | at_barrier;
             }
             _ => self.losses.push(Loss {
                 position,
                 phase,
                 unused: lost,
                 unreadable: lost.read,
+                at_barrier,
             }),
         }
     }
 
-    /// Learns from a fault in `phase` how many phases after its loss `page` (a mask with one bit)
-    /// is needed again. Only the first such `access` after a loss counts. `timing` is `LateWrite`
-    /// for a write that comes long after the page's first read.
-    pub(super) fn on_fault(&mut self, page: u64, access: Access, phase: Phase, timing: Timing) {
+    /// Learns from a fault when `page` (a mask with one bit) is needed again after its loss. Only
+    /// the first use with each kind of access counts.
+    pub(super) fn on_fault(&mut self, page: u64, first_use: Use) {
+        let Use { access, phase, .. } = first_use;
+
         // Find the loss after which the page has not had this access yet.
         let Some(loss) = self.losses.iter().find(|it| it.unused[access] & page != 0) else {
             return;
         };
         let position = loss.position;
         let distance = phase.saturating_sub(loss.phase);
-
-        // If the page is already predicted for reading, and is written only much later, other nodes
-        // may read it in between. Predicting the write too would take the page from them early. A
-        // rule for reading applies only if the loss has made the page unreadable.
         let has_lost_read_access = loss.unreadable & page != 0;
-        let is_late_after_predicted_read = timing == Timing::LateWrite
-            && has_lost_read_access
-            && self.predicts_read(page, position, distance);
-
+        let was_lost_at_barrier = loss.at_barrier & page != 0;
         self.set_used(page, access);
 
-        // Pages are pushed only at barriers, which is too late for a use in the phase of the loss.
-        // The page may be lost again in that phase, so a rule for that loss remains.
-        if distance == 0 {
+        let is_late = first_use.delay > 0;
+        if distance == 0 && !was_lost_at_barrier {
+            // Another node has needed the page before this use, so a push at the barrier is futile.
+            if is_late {
+                self.remove_from_rules(page, access, |it| {
+                    it.delay == 0 && it.used_in + it.distance == phase
+                });
+            }
             return;
         }
-        self.remove_from_rules(page, access, position);
-        if !is_late_after_predicted_read {
-            self.add_to_rule(page, access, position, distance, phase);
+
+        // The page may be lost again in the phase of its loss, so the rules for that remain.
+        self.remove_from_rules(page, access, |it| {
+            it.position == position && (distance > 0 || it.distance == 0)
+        });
+
+        // Another node needs the page earlier in this phase if it has taken it at the barrier. It
+        // also may if the page is already predicted for reading, and is written only much later.
+        let is_shared_in_phase = distance == 0
+            || (first_use.timing == Timing::LateWrite
+                && has_lost_read_access
+                && self.predicts_read(page, position, distance));
+        if !is_shared_in_phase {
+            let at_barrier = Use {
+                delay: 0,
+                ..first_use
+            };
+            self.add_to_rule(page, at_barrier, position, distance);
+        } else if is_late && has_lost_read_access {
+            // The page's owner has no timed rule, which would compete with those of the readers.
+            self.add_to_rule(page, first_use, position, distance);
         }
     }
 
@@ -283,29 +294,22 @@ impl History {
         })
     }
 
-    /// Forgets when `page` (a mask with one bit) needs `access` again after its loss at `position`.
-    fn remove_from_rules(&mut self, page: u64, access: Access, position: u64) {
+    /// Removes `page` (a mask with one bit) from the rules for `access` that pass `filter`.
+    fn remove_from_rules(&mut self, page: u64, access: Access, filter: impl Fn(&Rule) -> bool) {
         for rule in &mut self.rules {
-            if rule.position == position && rule.access == access {
+            if rule.access == access && filter(rule) {
                 rule.mask &= !page;
             }
         }
     }
 
-    /// Records that `page` (a mask with one bit) needs `access` again `distance` phases after its
-    /// loss at `position`. Pages with the same access, distance and position share a rule, which is
-    /// created in the current `phase` if necessary.
-    fn add_to_rule(
-        &mut self,
-        page: u64,
-        access: Access,
-        position: u64,
-        distance: Phase,
-        phase: Phase,
-    ) {
-        let key = (position, distance, access);
-        let mut rules = self.rules.iter_mut();
-        if let Some(rule) = rules.find(|it| (it.position, it.distance, it.access) == key) {
+    /// Records that `page` (a mask with one bit) has its `first_use` `distance` phases after its
+    /// loss at `position`. Pages with the same access, delay, distance and position share a rule.
+    fn add_to_rule(&mut self, page: u64, first_use: Use, position: u64, distance: Phase) {
+        let Use { access, delay, .. } = first_use;
+        let key = (position, distance, access, delay);
+        let has_key = |it: &&mut Rule| (it.position, it.distance, it.access, it.delay) == key;
+        if let Some(rule) = self.rules.iter_mut().find(has_key) {
             rule.mask |= page;
             return;
         }
@@ -316,8 +320,9 @@ impl History {
             position,
             distance,
             access,
+            delay,
             mask: page,
-            learned_in: phase,
+            learned_in: first_use.phase,
             uses: 0,
             used_in: 0,
             probes: 0,
@@ -352,10 +357,11 @@ impl History {
         matching.fold(0, |all, it| all | (it.mask & !it.checked))
     }
 
-    /// Iterates over the phases for which writes are predicted, each with the mask of the pages.
+    /// Iterates over the phases at whose start writes are predicted, each with the mask of the
+    /// pages.
     pub(super) fn predicted_writes(&self) -> impl Iterator<Item = (Phase, u64)> {
         let predictions = self.predictions.iter();
-        let writes = predictions.filter(|it| it.access == Access::Write);
+        let writes = predictions.filter(|it| it.access == Access::Write && it.delay == 0);
         writes.map(|it| (it.phase, it.mask))
     }
 
@@ -369,9 +375,13 @@ impl History {
     }
 
     /// Returns the pages that will be supplied without a further request, given that `phase` has
-    /// begun.
+    /// begun. A thread does not wait for a timed push, which the owner may refuse.
     pub(super) fn expected(&self, phase: Phase) -> u64 {
+        // The mutant is a deliberate bug that only mutation tests enable.
+        let is_certain =
+            |it: &&Prediction| it.delay == 0 || mutant::triggers(Mutant::AwaitTimedPush);
         let due = self.predictions.iter().filter(|it| it.phase <= phase);
+        let due = due.filter(is_certain);
         due.fold(0, |all, it| all | it.mask)
     }
 
@@ -411,8 +421,8 @@ impl History {
 }
 
 /// Removes redundant pages from the predicted reads, and drops the predictions that become empty. A
-/// page is redundant if a predicted write fetches it in the same or an earlier phase, because write
-/// access includes read access.
+/// page is redundant if a predicted write fetches it no later, because write access includes read
+/// access.
 fn remove_covered_reads(predictions: &mut Vec<Prediction>) {
     for index in 0..predictions.len() {
         let write = predictions[index];
@@ -420,7 +430,8 @@ fn remove_covered_reads(predictions: &mut Vec<Prediction>) {
             continue;
         }
         for read in predictions.iter_mut() {
-            if read.access == Access::Read && read.phase >= write.phase {
+            let is_in_time = (write.phase, write.delay) <= (read.phase, read.delay);
+            if read.access == Access::Read && is_in_time {
                 read.mask &= !write.mask;
             }
         }
@@ -436,12 +447,23 @@ mod tests {
     fn a_repeated_transfer_is_predicted_until_a_check_finds_it_unused() {
         let mut history = History::default();
         let mut iterate = |phase, used: u64| {
-            let predicted = history.on_loss(0b1111, Access::Read, 7, phase);
+            let moment = Moment {
+                position: 7,
+                phase,
+                is_at_barrier: true,
+            };
+            let predicted = history.on_loss(0b1111, Access::Read, moment);
             let mask = predicted.iter().map(|it| it.mask).sum();
             assert!(predicted.iter().all(|it| it.phase == phase + 2));
             let faults = used & !history.on_supply(mask, mask, Access::Read);
             for page in [1, 2, 4, 8].into_iter().filter(|it| it & faults != 0) {
-                history.on_fault(page, Access::Read, phase + 2, Timing::Prompt);
+                let first_use = Use {
+                    access: Access::Read,
+                    phase: phase + 2,
+                    delay: 0,
+                    timing: Timing::Prompt,
+                };
+                history.on_fault(page, first_use);
             }
             (mask, faults)
         };

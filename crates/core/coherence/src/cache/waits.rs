@@ -15,6 +15,8 @@ pub(super) struct Waits {
     pub(super) by_thread: BTreeMap<ThreadId, Fault>,
     /// When a wait has last ended, or a thread has faulted while no other one waited.
     changed_at: Micros,
+    /// The time before that during which a thread has waited.
+    waited: Micros,
 }
 
 impl Waits {
@@ -34,9 +36,17 @@ impl Waits {
         let ended = self.by_thread.extract_if(.., is_for_these_pages);
         let faults = Vec::from_iter(ended.map(|(_, fault)| fault));
         if !faults.is_empty() {
+            self.waited += now.saturating_sub(self.changed_at);
             self.changed_at = now;
         }
         faults
+    }
+
+    /// Reads a clock that stands still while a thread waits.
+    pub(super) fn computing_time(&self, now: Micros) -> Micros {
+        let is_waiting = !self.by_thread.is_empty();
+        let end = if is_waiting { self.changed_at } else { now };
+        end.saturating_sub(self.waited)
     }
 
     /// Returns from when on the node has waited too long to defer the requests of other nodes, or

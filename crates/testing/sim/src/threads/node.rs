@@ -354,6 +354,7 @@ impl World {
                 asks_to_write |= request.claim == Claim::Write;
                 let is_own = request.requester == id;
                 machine.cover(CoveragePoint::PushRequested, is_early && is_own);
+                machine.cover(CoveragePoint::TimedPushRequested, request.delay > 0);
                 machine.cover(CoveragePoint::OwnerMissed, !is_own);
                 machine.cover(CoveragePoint::PagesPrefetched, request.pages.bytes() > 4096);
             }

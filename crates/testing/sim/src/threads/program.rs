@@ -71,6 +71,13 @@ pub(super) fn generate(
             let kind = random.weighted(&weights);
             extend(&mut body, random, kind, pages, pages + 2 * thread);
         }
+        // As in a static loop, a thread ends in the page with which the next one begins.
+        if plan.chance(25) && is_active {
+            let write =
+                |page| Operation::Access(page % pages * PAGE_BYTES + DATA, 1, Access::Write);
+            let compute = Operation::Compute(random.log_uniform(200..2000));
+            body.extend([write(thread), compute, write(thread + 1)]);
+        }
         body
     }));
     let (count, has_joins) = (plan.pick(&[0, 12, 36]), plan.chance(50));

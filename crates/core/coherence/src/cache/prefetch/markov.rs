@@ -98,12 +98,12 @@ impl Markov {
     }
 
     /// Returns whether a read fault on `page` is among the last `DEPTH` faults, and at most
-    /// `HORIZON` of computing time before the latest one. A write fault on the page is then
-    /// treated as part of the same read-modify-write.
-    pub(crate) fn has_just_read(&self, page: Pages) -> bool {
+    /// `recent` and `HORIZON` of computing time before the latest one. A write fault on the page is
+    /// then treated as part of the same read-modify-write.
+    pub(crate) fn has_just_read(&self, page: Pages, recent: Micros) -> bool {
         let mut elapsed = 0;
         for (key, time_since_previous) in self.faults.iter().rev().take(DEPTH) {
-            if elapsed > HORIZON {
+            if elapsed > HORIZON.min(recent) {
                 break;
             }
             if key.page == page.start() && key.access == Access::Read {

@@ -1,0 +1,113 @@
+//! Two nodes with one thread each and the process's memory, for tests of the predictors.
+
+use std::convert::Infallible;
+use std::ops::Range;
+
+use super::{Cache, Fault, Frames, Invalidation, NodeState};
+use crate::{Access, BLOCK_BYTES, Contents, MEMORY, Micros, Pages, Phase};
+
+/// The only mapping.
+pub(super) const ARRAY: Range<u64> = 0..32 * BLOCK_BYTES;
+
+/// Memory that is always zero.
+struct Zeros;
+
+impl Frames for Zeros {
+    type Error = Infallible;
+
+    fn install(&mut self, _: Range<u64>, _: &[u8], _: Access) -> Result<(), Infallible> {
+        Ok(())
+    }
+
+    fn protect(&mut self, _: Pages, _: Access) -> Result<(), Infallible> {
+        Ok(())
+    }
+
+    fn read(&mut self, pages: Pages) -> Result<Contents, Infallible> {
+        Ok(Contents::with_zeros(pages, pages.mask, Vec::new()))
+    }
+
+    fn evict(&mut self, _: Pages) -> Result<(), Infallible> {
+        Ok(())
+    }
+
+    fn mapping(&self, _: u64) -> Range<u64> {
+        ARRAY
+    }
+}
+
+/// Three caches whose messages take no time.
+pub(super) struct Cluster {
+    caches: [Cache; 3],
+    phase: Phase,
+    now: Micros,
+}
+
+impl Cluster {
+    pub(super) fn new() -> Self {
+        Self {
+            caches: [0, 1, MEMORY].map(|id| Cache::new(id, Invalidation::Immediate)),
+            phase: 0,
+            now: 0,
+        }
+    }
+
+    /// Delivers messages until there are no more. Returns the earliest deadline of a cache.
+    fn settle(&mut self) -> Option<Micros> {
+        loop {
+            let (mut messages, mut deadlines) = (Vec::new(), Vec::new());
+            for cache in &mut self.caches {
+                let Ok(deadline) = cache.advance(&mut Zeros, self.now, NodeState::Idle, usize::MAX);
+                deadlines.extend(deadline);
+                while let Some((receiver, message)) = cache.poll() {
+                    messages.push((cache.id, receiver, message));
+                }
+            }
+            if messages.is_empty() {
+                return deadlines.into_iter().min();
+            }
+            for (sender, receiver, message) in messages {
+                let cache = self.caches.iter_mut().find(|it| it.id == receiver).unwrap();
+                let Ok(()) = cache.receive(&mut Zeros, sender, message, self.now);
+            }
+        }
+    }
+
+    /// Makes both nodes pass a barrier, always at the same call site.
+    pub(super) fn pass_barrier(&mut self) {
+        self.phase += 1;
+        for cache in &mut self.caches[..2] {
+            cache.on_arrival(self.phase, 1);
+        }
+        self.settle();
+        for cache in &mut self.caches[..2] {
+            let Ok(()) = cache.on_release(&mut Zeros, self.phase);
+        }
+        self.settle();
+    }
+
+    /// Lets `duration` pass, in which the caches run only at their deadlines.
+    pub(super) fn compute(&mut self, duration: Micros) {
+        let end = self.now + duration;
+        while let Some(deadline) = self.settle().filter(|it| *it <= end) {
+            self.now = deadline;
+        }
+        self.now = end;
+    }
+
+    /// Makes the thread of `node` access `address`. Returns the number of faults.
+    pub(super) fn access(&mut self, node: usize, address: u64, access: Access) -> u64 {
+        let mut faults = 0;
+        while !self.caches[node].is_mapped(address, access) {
+            let fault = Fault {
+                thread: 1,
+                address,
+                access,
+            };
+            let Ok(()) = self.caches[node].on_fault(&mut Zeros, fault, self.now);
+            self.settle();
+            faults += 1;
+        }
+        faults
+    }
+}

@@ -1,0 +1,156 @@
+//! Hands a page over in the middle of a phase, if one node uses it early and another one late.
+//!
+//! ```text
+//!   owner       uses the page ······ delay ······ Supply ─┐
+//!   requester   loses it at the barrier ── Request ──►    └─►  uses it without a fault
+//! ```
+//!
+//! Each static loop has such pages: the last elements of one thread share a page with the first
+//! elements of the next. So does the variable of a reduction, whose page all threads read at the
+//! start of their region. A push at the barrier would come too early for the late use. The
+//! [rule](super::update_push) for that use therefore has a [delay](crate::Request::delay), which is
+//! at most half of the time at which the page was needed.
+//!
+//! A *phase* is the interval between two barriers of the program. Times within a phase exclude the
+//! waits for pages, which would differ between iterations.
+//!
+//! **Invariant**: no thread waits for a timed request, because the owner may drop it.
+
+use super::Cache;
+use crate::{Micros, Pages, Phase};
+
+/// A shorter delay leaves too little time for the owner's use, or for the transfer.
+const DELAY_MIN: Micros = 128;
+/// A node that has handed a page over too early keeps it for up to this many phases.
+const REFUSAL_PHASES: Phase = 1024;
+
+/// The state of one phase.
+#[derive(Debug, Default)]
+pub(super) struct TimedPushes {
+    phase: Phase,
+    /// The [computing time](super::waits::Waits::computing_time) at which the phase has begun.
+    began_at: Micros,
+    /// The pages that this node has handed over, each with the time in the phase before which a
+    /// fault shows that the node was still using them.
+    handed_over: Vec<(Pages, Micros)>,
+}
+
+impl Cache {
+    /// Returns for how long the threads have computed in the current phase.
+    fn time_in_phase(&mut self, now: Micros) -> Micros {
+        let time = self.waits.computing_time(now);
+        if self.timed_pushes.phase != self.phase {
+            self.timed_pushes = TimedPushes {
+                phase: self.phase,
+                began_at: time,
+                handed_over: Vec::new(),
+            };
+        }
+        time.saturating_sub(self.timed_pushes.began_at)
+    }
+
+    /// Returns the delay with which to push a page that a thread needs `now`, or zero if a timed
+    /// push is unsuitable. It is a power of two, so that similar pages travel in one message.
+    pub(super) fn delay_for_fault(&mut self, now: Micros) -> Micros {
+        let latest = self.time_in_phase(now) / 2;
+        if latest < DELAY_MIN || self.arrivals.is_serial(self.phase) || self.has_many_faults() {
+            return 0;
+        }
+        1 << latest.ilog2()
+    }
+
+    /// Stops timed pushes of `page` for a while, if a thread needs it `now`, just after one.
+    pub(super) fn check_handover(&mut self, page: Pages, now: Micros) {
+        let time = self.time_in_phase(now);
+        let mut handed_over = self.timed_pushes.handed_over.iter();
+        if handed_over.any(|(pages, until)| pages.overlap(page) != 0 && time < *until) {
+            let block = self.blocks.of(page);
+            block
+                .used_throughout
+                .insert(self.phase / REFUSAL_PHASES, page.mask);
+        }
+    }
+
+    /// Queues the timed requests whose delay has passed, or whose phase the threads have completed.
+    /// Returns when the next one is due.
+    pub(super) fn queue_timed_requests(&mut self, now: Micros) -> Option<Micros> {
+        let time = self.time_in_phase(now);
+        let has_completed_phase = self.arrived_phase != Some(self.phase);
+        let passed = if has_completed_phase {
+            Micros::MAX
+        } else {
+            time
+        };
+
+        for request in self.early_requests.take_timed(self.phase, passed) {
+            let block = self.blocks.of(request.pages);
+            let refused = block.used_throughout.get(self.phase / REFUSAL_PHASES);
+            let granted = request.with(request.pages.mask & !refused);
+            if granted.pages.mask != 0 {
+                let until = time + request.delay / 2;
+                self.timed_pushes.handed_over.push((granted.pages, until));
+                self.queue.push(granted);
+            }
+        }
+        let delay = self.early_requests.shortest_delay(self.phase)?;
+        Some(now + delay - time)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Access::{Read, Write};
+    use crate::cache::testing::Cluster;
+
+    const PAGE: u64 = 0;
+    const PHASES: u64 = 100;
+    /// The checks of the rules cause a few faults.
+    const CHECK_FAULTS: u64 = 10;
+
+    /// Returns the sum of the faults that `phase` counts, after the nodes have learned its pattern.
+    fn faults_of(phase: impl Fn(&mut Cluster) -> u64) -> u64 {
+        let mut cluster = Cluster::new();
+        let faults = std::iter::repeat_with(|| {
+            cluster.pass_barrier();
+            phase(&mut cluster)
+        });
+        let faults = Vec::from_iter(faults.take(2 * PHASES as usize));
+        faults[PHASES as usize..].iter().sum()
+    }
+
+    #[test]
+    fn a_page_between_two_parts_of_a_loop_moves_without_faults() {
+        let faults = faults_of(|cluster| {
+            let early = cluster.access(1, PAGE, Write);
+            cluster.compute(1000);
+            early + cluster.access(0, PAGE, Write)
+        });
+        assert!(faults < CHECK_FAULTS, "{faults} faults");
+    }
+
+    #[test]
+    fn the_first_update_of_a_reduction_does_not_fault() {
+        let faults = faults_of(|cluster| {
+            let early = cluster.access(0, PAGE, Read) + cluster.access(1, PAGE, Read);
+            cluster.compute(1000);
+            let first_update = cluster.access(1, PAGE, Write);
+            cluster.access(0, PAGE, Write);
+            early + first_update
+        });
+        assert!(faults < CHECK_FAULTS, "{faults} faults");
+    }
+
+    #[test]
+    fn a_node_keeps_a_page_that_it_uses_throughout() {
+        let faults = faults_of(|cluster| {
+            let mut faults = 0;
+            for _ in 0..10 {
+                faults += cluster.access(1, PAGE, Write);
+                cluster.compute(100);
+            }
+            cluster.access(0, PAGE, Write);
+            faults
+        });
+        assert!(faults < CHECK_FAULTS, "{faults} faults");
+    }
+}
