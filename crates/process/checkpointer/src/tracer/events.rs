@@ -16,6 +16,8 @@ use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Stop, Wait};
 
+const WAIT: &str = "wait for the program";
+
 /// The source of all events of traced threads.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
@@ -66,15 +68,31 @@ impl Events {
     /// Takes the next ptrace event from the kernel, and moves its thread out of the fast path's
     /// handler. Returns `None` if there is no event and `wait` forbids blocking.
     fn receive(&mut self, wait: Wait) -> Result<Option<(Pid, Stop)>> {
-        const ACTION: &str = "wait for the program";
         // A temporary `Events` for one thread leaves all other events to the main event loop. It
         // always waits for that thread's stop, whatever `wait` is.
         if let Some(tid) = self.only_thread {
-            return Self::poll_thread(tid).context(ACTION);
+            return Self::poll_thread(tid).context(WAIT);
         }
-        let Some((tid, stop)) = self.wait_and_close_mapped_files(wait).context(ACTION)? else {
-            return Ok(None);
+        let event = if self.mapped.is_empty() {
+            ptrace::wait(wait)
+        } else {
+            // Our descriptors keep the process's `flock` locks held, so close them before its
+            // parent learns of the exit.
+            ptrace::wait_with_exit_hook(wait, |pid| self.mapped.release_all(pid))
         };
+        let event = event.context(WAIT)?;
+        Ok(event.map(|(tid, stop)| (tid, self.on_collected(tid, stop))))
+    }
+
+    /// Returns the event to report for a `stop` that has been collected from thread `tid`.
+    ///
+    /// After an exit or an `execve`, also closes the tracer's descriptors for the files that the
+    /// process had mapped. The tracer keeps those open (in `mapped`) so that checkpoints can prove
+    /// that no other process writes the files.
+    fn on_collected(&mut self, tid: Pid, stop: Stop) -> Stop {
+        if let Stop::Executed | Stop::Exited(_) | Stop::Killed(_) = stop {
+            self.mapped.release_all(tid);
+        }
 
         // Checkpoints and signal handlers must find a thread in the program's own code. Checking
         // for the handler costs a ptrace request for the instruction pointer. At a seccomp stop or
@@ -82,27 +100,9 @@ impl Events {
         let is_checked_by_caller =
             stop == Stop::Seccomp || (stop == Stop::Syscall && self.emulated.contains(&tid));
         if is_checked_by_caller {
-            return Ok(Some((tid, stop)));
+            return stop;
         }
-        Ok(Some((tid, self.leave_handler(tid, stop))))
-    }
-
-    /// Collects the next ptrace event. If it is an exit or an `execve`, also closes the tracer's
-    /// descriptors for the files that the process had mapped. The tracer keeps those open (in
-    /// `mapped`) so that checkpoints can prove that no other process writes the files.
-    fn wait_and_close_mapped_files(&mut self, wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
-        let event = if self.mapped.is_empty() {
-            ptrace::wait(wait)?
-        } else {
-            // Our descriptors keep the process's `flock` locks held, so close them before its
-            // parent learns of the exit.
-            ptrace::wait_with_exit_hook(wait, |pid| self.mapped.release_all(pid))?
-        };
-        // The hook covers only exits, so this is needed for `execve`. Closing twice is harmless.
-        if let Some((tid, Stop::Executed | Stop::Exited(_) | Stop::Killed(_))) = event {
-            self.mapped.release_all(tid);
-        }
-        Ok(event)
+        self.leave_handler(tid, stop)
     }
 
     /// Moves a stopped thread out of the [`fast_path`] handler, and returns the stop to handle.
@@ -238,10 +238,27 @@ impl Events {
             return Ok(());
         }
         let start = Instant::now();
-        while !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
+        while !self.has_event_of(tid)? && start.elapsed() < 2 * SPIN {
             std::thread::yield_now();
         }
         Ok(())
+    }
+
+    /// Returns whether thread `tid` has an event, and queues it if it is an ordinary stop. This
+    /// takes constant time, whereas the kernel examines every thread for the event of any thread.
+    fn has_event_of(&mut self, tid: Pid) -> Result<bool> {
+        if self.deferred.iter().any(|(id, _)| *id == tid) {
+            return Ok(true);
+        }
+        // An error means an exit or an `execve`, which is left to `receive`.
+        let Ok(has_stopped) = ptrace::has_stopped(tid) else {
+            return Ok(true);
+        };
+        if has_stopped && let Some((_, stop)) = ptrace::wait_for(tid, Wait::Never).context(WAIT)? {
+            let stop = self.on_collected(tid, stop);
+            self.deferred.push_back((tid, stop));
+        }
+        Ok(has_stopped)
     }
 
     /// Returns the time until [`drain_output`](Self::drain_output) is due.

@@ -214,9 +214,15 @@ impl Planner<'_> {
     fn fork_all(&mut self) -> Option<Vec<Pid>> {
         let mut order = Vec::new();
         let mut queue = VecDeque::from([self.root]);
+        let mut children = BTreeMap::<Pid, Vec<Pid>>::new();
+        for (&pid, origin) in &self.origins {
+            children.entry(origin.creator).or_default().push(pid);
+        }
+        let sessions = BTreeSet::from_iter(self.members.values().map(|member| member.session));
         while let Some(pid) = queue.pop_front() {
             order.push(pid);
-            queue.extend(self.fork_children(pid));
+            let own_children = children.remove(&pid).unwrap_or_default();
+            queue.extend(self.fork_children(pid, &own_children, &sessions));
 
             let has_reached_all = order.len() == self.origins.len();
             if has_reached_all {
@@ -227,22 +233,18 @@ impl Planner<'_> {
         None
     }
 
-    /// Adds the actions with which `pid` forks the processes whose creator it is, and starts its
-    /// session if it leads one. Returns those children in the order of their creation.
-    fn fork_children(&mut self, pid: Pid) -> Vec<Pid> {
+    /// Adds the actions with which `pid` forks the `children` whose creator it is, and starts its
+    /// session if that is among `sessions`. Returns the children in the order of their creation.
+    fn fork_children(&mut self, pid: Pid, children: &[Pid], sessions: &BTreeSet<Pid>) -> Vec<Pid> {
         // Children that are forked before `setsid` stay in the former session.
-        let (before_setsid, after_setsid): (Vec<Pid>, Vec<Pid>) = self
-            .origins
-            .keys()
-            .filter(|child| self.origins[child].creator == pid)
+        let (before_setsid, after_setsid): (Vec<Pid>, Vec<Pid>) = children
+            .iter()
             .partition(|child| self.origins[child].is_before_setsid);
         let fork = |child: &Pid| (pid, Action::Fork(*child));
 
         self.actions.extend(before_setsid.iter().map(fork));
         // A session has the id of its leader. The root has its own session from the start.
-        let starts_session =
-            pid != self.root && self.members.values().any(|member| member.session == pid);
-        if starts_session {
+        if pid != self.root && sessions.contains(&pid) {
             self.actions.push((pid, Action::StartSession));
         }
         self.actions.extend(after_setsid.iter().map(fork));
