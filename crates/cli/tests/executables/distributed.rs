@@ -458,6 +458,14 @@ fn the_blocks_of_different_workers_get_separate_pages() {
 }
 
 #[test]
+fn a_double_free_of_an_isolated_block_aborts_the_program() {
+    let sandbox = Sandbox::with_program("isolation.c", "-DFREE_TWICE");
+    let outcome = sandbox.native("$PLURIX run --stations 2 ../isolation");
+    assert_contains(&outcome.log, "double free detected");
+    assert_eq!(outcome.code, Some(128 + Signal::ABORT.as_raw()));
+}
+
+#[test]
 fn each_thread_has_its_own_buffers_in_openblas() {
     let sandbox = Sandbox::with_program("blas.c", "-ldl");
     let libraries = sandbox.native("PATH=$PATH:/sbin ldconfig -p");

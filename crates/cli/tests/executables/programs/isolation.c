@@ -18,6 +18,11 @@ int main(void) {
     void *(*volatile allocate)(size_t) = malloc;
     free(allocate(1));
 #endif
+#ifdef FREE_TWICE
+    char *volatile block = malloc(24);
+    free(block);
+    free(block);
+#endif
     for (int i = 0; i < ITEMS; i++) items[i] = malloc(24);
     /* The compiler must not unroll this loop, which would create a site for each block. */
     volatile int workers = WORKERS;

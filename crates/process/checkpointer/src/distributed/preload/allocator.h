@@ -31,6 +31,8 @@ enum {
     HEADER_BYTES = 16,
     /* Maximum number of spare blocks per thread. */
     SPARES_MAX = 8,
+    /* The index that the tag of a spare block has instead of a site's. */
+    SPARE_INDEX = 1 << (TABLE_BITS + SITE_BITS),
 };
 
 struct site {
@@ -59,6 +61,8 @@ static struct __attribute__((aligned(PAGE_BYTES))) {
 
 /* The limit for the primary thread. It is zero unless the program uses glibc's allocator. */
 static uint16_t primary_limit;
+/* Spare blocks would bypass the user's settings, such as a fill pattern. */
+static bool may_keep_spares;
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
     struct site *sites;
@@ -71,6 +75,7 @@ static void enable_isolation(void) {
     const char *text = getenv("OMP_NUM_THREADS");
     unsigned long threads = text ? strtoul(text, NULL, 10) : 0;
     primary_limit = SITE_LIMIT + 2 * (threads < THREADS_MAX ? threads : THREADS_MAX);
+    may_keep_spares = !is_malloc_configured();
 }
 
 /* Sets `own_table`. If all tables are taken, its limit remains zero, and it has no spares. */
@@ -82,7 +87,7 @@ static __attribute__((noinline)) void claim_table(void) {
             owner = own_id;
         if (owner != own_id) continue;
         own_table.sites += index << SITE_BITS;
-        own_table.spares = &tables.spares[index];
+        if (may_keep_spares) own_table.spares = &tables.spares[index];
         own_table.limit = self.is_primary ? primary_limit : SITE_LIMIT;
         return;
     }
@@ -115,7 +120,7 @@ static uint64_t *tag_of(void *block) {
 static void *isolate(struct site *site, size_t bytes) {
     size_t pages = (bytes + sizeof(uint64_t) + HEADER_BYTES + PAGE_BYTES - 1) / PAGE_BYTES;
     struct spares *spares = own_table.spares;
-    void *block = pages == 1 && spares->count > 0
+    void *block = pages == 1 && spares && spares->count > 0
                       ? spares->blocks[--spares->count]
                       : memalign(PAGE_BYTES, pages * PAGE_BYTES - HEADER_BYTES);
     if (!block) return NULL;
@@ -124,12 +129,20 @@ static void *isolate(struct site *site, size_t bytes) {
     return block;
 }
 
-/* Returns the site of `block` if that is isolated. */
+/* Ends the program like glibc, which regards a spare block as allocated. */
+static __attribute__((noreturn, cold)) void report_double_free(void) {
+    static const char TEXT[] = "free(): double free detected\n";
+    system_call(SYS_write, (void *)STDERR_FILENO, (long)TEXT, sizeof TEXT - 1, 0);
+    abort();
+}
+
+/* Returns the site of `block` if that is isolated. The block is about to be freed or resized. */
 static struct site *site_of(void *block) {
     if (!block || (uintptr_t)block % PAGE_BYTES) return NULL;
     if (malloc_usable_size(block) > ISOLATED_BYTES_MAX + 2 * PAGE_BYTES) return NULL;
     uint64_t index = *tag_of(block) - first_tag(block);
-    return index < 1 << (TABLE_BITS + SITE_BITS) ? &tables.sites[index] : NULL;
+    if (index == SPARE_INDEX) report_double_free();
+    return index < SPARE_INDEX ? &tables.sites[index] : NULL;
 }
 
 static void *isolating_malloc(size_t bytes) {
@@ -148,17 +161,19 @@ static void *isolating_calloc(size_t count, size_t size) {
 static void isolating_free(void *block) {
     struct site *site = site_of(block);
     if (!site) return free(block);
-    /* The store must not be optimized away, because another block may get this address. */
-    *(volatile uint64_t *)tag_of(block) = 0;
     site->live--;
 
     struct spares *spares = own_table.spares;
     /* glibc may have added a remainder that is too small for another block. */
     bool has_one_page = malloc_usable_size(block) < 2 * PAGE_BYTES - HEADER_BYTES;
-    if (spares && spares->count < SPARES_MAX && has_one_page)
+    if (spares && spares->count < SPARES_MAX && has_one_page) {
+        *tag_of(block) = first_tag(block) + SPARE_INDEX;
         spares->blocks[spares->count++] = block;
-    else
-        free(block);
+        return;
+    }
+    /* The store must not be optimized away, because another block may get this address. */
+    *(volatile uint64_t *)tag_of(block) = 0;
+    free(block);
 }
 
 /* glibc would free the unused part of an isolated block, which other blocks would then use. */

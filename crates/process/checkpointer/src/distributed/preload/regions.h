@@ -161,13 +161,17 @@ static __attribute__((noinline)) void fork_and_join(const struct region *region)
     TEAM->serial = SERIAL;
 }
 
+/* Returns whether the environment has settings for glibc's `malloc`. */
+static bool is_malloc_configured(void) {
+    const char *tunables = getenv("GLIBC_TUNABLES");
+    return getenv("MALLOC_TRIM_THRESHOLD_") || getenv("MALLOC_MMAP_THRESHOLD_") ||
+           getenv("MALLOC_PERTURB_") || (tunables && strstr(tunables, "glibc.malloc."));
+}
+
 /* Makes `malloc` reuse the temporary arrays of an iteration instead of unmapping them, unless the
  * user has configured it. A change of the mappings involves all nodes, and discards their pages. */
 static void retain_freed_memory(void) {
-    const char *tunables = getenv("GLIBC_TUNABLES");
-    if (!mallopt || getenv("MALLOC_TRIM_THRESHOLD_") || getenv("MALLOC_MMAP_THRESHOLD_") ||
-        (tunables && strstr(tunables, "glibc.malloc.")))
-        return;
+    if (!mallopt || is_malloc_configured()) return;
     /* This is the highest threshold that glibc chooses by itself. */
     mallopt(M_MMAP_THRESHOLD, 32 << 20);
     mallopt(M_TRIM_THRESHOLD, 256 << 20);
