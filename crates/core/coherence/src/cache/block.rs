@@ -112,6 +112,8 @@ pub(super) struct Block {
     pub(super) faulted_in_phase: Recent,
     /// The pages that another node has predicted to need in this phase. They are not prefetched.
     pub(super) pushed_away: Recent,
+    /// The pages that have arrived in this phase for a later one.
+    pub(super) pushed_ahead: Recent,
     /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
     pub(super) contended: u64,
     /// The pages that the threads needed again right after a [timed push](super::timed_push).

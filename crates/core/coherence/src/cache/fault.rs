@@ -496,6 +496,8 @@ impl Cache {
         let block = self.blocks.of(pages);
         let pushed = pages.mask & !block.requested;
         block.requested &= !pages.mask;
+        let ahead = pushed & block.history.predicted_after(self.phase);
+        block.pushed_ahead.insert(self.phase, ahead);
 
         // A lost page that returns may stay unmapped, so that the `history` learns from a fault
         // whether it is used. `on_supply` omits such pages from its result. Marking the awaited

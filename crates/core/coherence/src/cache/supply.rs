@@ -316,8 +316,20 @@ impl Cache {
         let is_final = cause.claim == Claim::Discard || cause.is_eviction();
         // Advance requests are served at barriers, so the threads must take part in those.
         let has_barriers = self.arrived_phase.is_some();
-        if has_barriers && !is_final {
-            self.request_in_advance(cause, access, phase);
+        if !has_barriers || is_final {
+            return;
+        }
+
+        // A fault has taken these pages back after their push, so a thread that takes no part in
+        // the barrier uses them. Another request would take them from that thread immediately.
+        let taken_back = if cause.is_prediction() {
+            0
+        } else {
+            self.blocks.of(pages).pushed_ahead.get(self.phase)
+        };
+        let predictable = pages.mask & !taken_back;
+        if predictable != 0 {
+            self.request_in_advance(cause.with(predictable), access, phase);
         }
     }
 

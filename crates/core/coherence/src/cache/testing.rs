@@ -9,6 +9,9 @@ use crate::{Access, BLOCK_BYTES, Contents, MEMORY, Micros, Pages, Phase};
 /// The only mapping.
 pub(super) const ARRAY: Range<u64> = 0..32 * BLOCK_BYTES;
 
+/// Maximum number of faults for one access.
+const FAULTS_MAX: u64 = 10;
+
 /// Memory that is always zero.
 struct Zeros;
 
@@ -73,13 +76,20 @@ impl Cluster {
         }
     }
 
-    /// Makes both nodes pass a barrier, always at the same call site.
-    pub(super) fn pass_barrier(&mut self) {
-        self.phase += 1;
-        for cache in &mut self.caches[..2] {
-            cache.on_arrival(self.phase, 1);
+    /// Makes `node` arrive at the next barrier, unless it has. The call site is always the same.
+    pub(super) fn arrive(&mut self, node: usize) {
+        let (cache, next) = (&mut self.caches[node], self.phase + 1);
+        if cache.arrived_phase != Some(next) {
+            cache.on_arrival(next, 1);
+            self.settle();
         }
-        self.settle();
+    }
+
+    /// Makes both nodes pass a barrier.
+    pub(super) fn pass_barrier(&mut self) {
+        self.arrive(0);
+        self.arrive(1);
+        self.phase += 1;
         for cache in &mut self.caches[..2] {
             let Ok(()) = cache.on_release(&mut Zeros, self.phase);
         }
@@ -107,6 +117,7 @@ impl Cluster {
             let Ok(()) = self.caches[node].on_fault(&mut Zeros, fault, self.now);
             self.settle();
             faults += 1;
+            assert!(faults < FAULTS_MAX, "the access makes no progress");
         }
         faults
     }

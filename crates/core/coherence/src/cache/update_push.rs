@@ -385,6 +385,12 @@ impl History {
         due.fold(0, |all, it| all | it.mask)
     }
 
+    /// Returns the pages that have been requested for a later phase than `phase`.
+    pub(super) fn predicted_after(&self, phase: Phase) -> u64 {
+        let later = self.predictions.iter().filter(|it| it.phase > phase);
+        later.fold(0, |all, it| all | it.mask)
+    }
+
     /// Returns the lost pages that have not had an `access` since.
     pub(super) fn lost_and_unused(&self, access: Access) -> u64 {
         self.losses
@@ -442,6 +448,23 @@ fn remove_covered_reads(predictions: &mut Vec<Prediction>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cache::testing::Cluster;
+
+    #[test]
+    fn pushes_do_not_starve_a_thread_outside_the_team() {
+        const PAGE: u64 = 0;
+        let mut cluster = Cluster::new();
+        for _ in 0..20 {
+            cluster.pass_barrier();
+            cluster.access(0, PAGE, Access::Write);
+            // The team's thread on node 1 waits at the barrier, while another one continues.
+            cluster.arrive(1);
+            let faults: u64 = (0..50)
+                .map(|_| cluster.access(1, PAGE, Access::Write))
+                .sum();
+            assert!(faults <= 2, "{faults} faults");
+        }
+    }
 
     #[test]
     fn a_repeated_transfer_is_predicted_until_a_check_finds_it_unused() {
