@@ -72,7 +72,7 @@ impl Cache {
     }
 
     /// Queues the timed requests whose delay has passed, or whose phase the threads have completed.
-    /// Returns when the next one is due.
+    /// Returns when the next one is due, unless a thread waits for a page.
     pub(super) fn queue_timed_requests(&mut self, now: Micros) -> Option<Micros> {
         let time = self.time_in_phase(now);
         let has_completed_phase = self.arrived_phase != Some(self.phase);
@@ -93,7 +93,9 @@ impl Cache {
             }
         }
         let delay = self.early_requests.shortest_delay(self.phase)?;
-        Some(now + delay - time)
+
+        // The time stands still while a thread waits, and the end of that wait is a message.
+        (self.waiting_threads() == 0).then(|| now + delay - time)
     }
 }
 
