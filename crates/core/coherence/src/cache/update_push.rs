@@ -198,7 +198,7 @@ impl History {
         let mut predictions = Vec::new();
         for rule in &mut self.rules {
             let lost_of_rule = rule.mask & lost[rule.access];
-            // A page returns at most once within a phase, or two nodes could push it back and forth.
+            // A page returns only once per phase, or two nodes could push it back and forth.
             let is_in_time = rule.distance > 0 || moment.is_at_barrier;
             if rule.position == moment.position && is_in_time && lost_of_rule != 0 {
                 let prediction = rule.apply(lost_of_rule, moment.phase);
