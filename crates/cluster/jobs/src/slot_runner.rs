@@ -301,6 +301,10 @@ impl SlotRunner {
         self.supervisors.retain(|(number, slot_index), supervisor| {
             let record = running.iter().find(|record| record.number == *number);
             let is_ours = record.is_some_and(|record| record.claims[*slot_index] == incarnation);
+            // The other workers follow the first one, which ends the job.
+            if record.is_none() && *slot_index > 0 {
+                supervisor.allow_exit();
+            }
             if !is_ours {
                 supervisor.stop();
             }

@@ -44,7 +44,8 @@ const EXTERNAL_SIGNALS: [Signal; 5] = [
     Signal::HUP,
     Signal::QUIT,
 ];
-/// Time allowed for a process to exit on its own after it has left the cluster.
+/// Time allowed for a process to exit on its own after it has left the cluster, or its job has
+/// ended.
 const EXIT_GRACE: Duration = Duration::from_millis(100);
 /// Time after which a worker process that has not joined the cluster is reported as slow to start.
 const SLOW_START: Duration = Duration::from_secs(2);
@@ -126,6 +127,13 @@ impl Supervisor {
             process.kill();
         }
         self.stopped.notify_all();
+    }
+
+    /// Prevents further restarts, and gives the worker process a moment to exit by itself. The
+    /// session of a killed process on another host than the leader only ends after a timeout.
+    pub(crate) fn allow_exit(&self) {
+        self.state().is_stopped = true;
+        self.await_exit(Instant::now() + EXIT_GRACE);
     }
 
     /// Waits until the process has exited after [`stop`](Self::stop), or until `deadline`.
