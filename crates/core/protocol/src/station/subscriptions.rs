@@ -9,7 +9,7 @@ impl Station {
     /// Returns whether updates from other stations are waiting to be applied.
     #[must_use]
     pub fn has_pending_updates(&self) -> bool {
-        !self.cache.is_idle()
+        self.cache.has_updates()
     }
 
     /// Requests the leader's latest snapshot. [`has_latest`](Self::has_latest) reports when it has

@@ -195,6 +195,13 @@ impl Cache {
         self.complete_len == 0 && self.orphans.is_empty()
     }
 
+    /// Returns whether applying the queue would change anything, which heartbeats do not.
+    pub(super) fn has_updates(&self) -> bool {
+        let is_heartbeat =
+            |entry: &Entry| matches!(entry, Entry::GroupEnd(through) if *through == self.snapshot);
+        !self.orphans.is_empty() || !self.queue.range(..self.complete_len).all(is_heartbeat)
+    }
+
     /// Returns all pages that may be in memory. The cache must not be used afterward.
     pub(super) fn take_all_pages(&mut self) -> Vec<PageNumber> {
         let mut pages = std::mem::take(&mut self.held);
