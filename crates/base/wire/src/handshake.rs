@@ -32,7 +32,7 @@ use crate::ids::ClusterId;
 /// Identifies the Plurix protocol at the start of every connection.
 pub const MAGIC: [u8; 8] = *b"PLURIX\r\n";
 /// Version of the wire protocol. Both peers must use the same version.
-pub const VERSION: u32 = 40;
+pub const VERSION: u32 = 41;
 
 /// A random value generated for each connection.
 pub type Nonce = [u8; 16];

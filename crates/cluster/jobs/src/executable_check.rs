@@ -6,7 +6,7 @@ use crate::JobError;
 
 /// Version of the interface between executables and stations, which equals the protocol version. It
 /// must also be raised when the layout of a job's record changes.
-pub const INTERFACE: &str = "40";
+pub const INTERFACE: &str = "41";
 
 /// Marker in a Rust program that calls `plurix::team::launch`, followed by the interface version.
 const RUST_MARKER: &[u8] = b"plurix-rust-interface=";

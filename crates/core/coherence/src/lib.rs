@@ -43,7 +43,7 @@ pub use cache::{Cache, Fault, Frames, Invalidation, NodeState, OwnedPages, Owner
 pub use futex::{Futex, FutexCommand, FutexMessage, Futexes, Outcome, Waiter};
 use message::ByAccess;
 pub use message::{Access, Claim, Lease, MEMORY, Message, NodeId, Request, Supply};
-pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
+pub use pages::{BLOCK_BYTES, Contents, Dictionary, PAGE_BYTES, Pages};
 
 /// A point in time or a duration, in microseconds.
 pub type Micros = u64;

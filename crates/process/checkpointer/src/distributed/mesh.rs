@@ -7,9 +7,10 @@
 use plurix_coherence::{MEMORY, NodeId};
 use plurix_net::{Connection, NetError};
 
+use super::channel::Channel;
 use super::handshake::{Handshake, lost, wait_for_message};
 use super::message::{ToHome, ToNode};
-use super::{HOME_NODE, Readiness, receive as read_messages};
+use super::{HOME_NODE, Readiness};
 use crate::error::{Error, Result};
 
 /// Connects to the node at an address, or accepts a connection if there is none.
@@ -17,16 +18,16 @@ pub type Connect<'a> = &'a dyn Fn(Option<&str>) -> Result<Connection>;
 
 /// A node's connections.
 pub(super) struct Mesh {
-    home: Connection,
+    home: Channel,
     /// The connections by node id. There is none to the home's node, to this node itself, and to a
     /// node that has become unreachable.
-    nodes: Vec<Option<Connection>>,
+    nodes: Vec<Option<Channel>>,
 }
 
 impl Mesh {
     pub(super) fn new(home: Connection) -> Self {
         Self {
-            home,
+            home: Channel::new(home),
             nodes: Vec::new(),
         }
     }
@@ -62,7 +63,7 @@ impl Mesh {
         for (node, address) in lower_nodes.skip(1) {
             let mut connection = open(Some(address))?;
             connection.send(&Handshake::Hello(own_id)).map_err(lost)?;
-            self.nodes[node] = Some(connection);
+            self.nodes[node] = Some(Channel::new(connection));
         }
         Ok(())
     }
@@ -74,14 +75,15 @@ impl Mesh {
             return Err(Error::NodeLost("the handshake is invalid".to_owned()));
         };
         if let Some(entry) = self.nodes.get_mut(usize::from(node)) {
-            *entry = Some(connection);
+            *entry = Some(Channel::new(connection));
         }
         Ok(())
     }
 
     /// Iterates over the open connections, starting with that to the home.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Connection> {
-        [&self.home].into_iter().chain(self.nodes.iter().flatten())
+        let channels = [&self.home].into_iter().chain(self.nodes.iter().flatten());
+        channels.map(Channel::connection)
     }
 
     /// Applies `operation` to the direct connection to `node`. If that fails, or the connection is
@@ -89,10 +91,10 @@ impl Mesh {
     fn with_connection_to<T: Default>(
         &mut self,
         node: usize,
-        operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
+        operation: impl FnOnce(&mut Channel) -> Result<T, NetError>,
     ) -> Result<T> {
         let result = match self.nodes.get_mut(node) {
-            Some(Some(connection)) => operation(connection),
+            Some(Some(channel)) => operation(channel),
             _ => Err(NetError::Closed),
         };
         result.or_else(|error| {
@@ -108,24 +110,19 @@ impl Mesh {
             *entry = None;
         }
         let report = ToHome::Unreachable(error.to_string());
-        self.home.queue(&report).map_err(lost)
+        self.home.queue(report).map_err(lost)
     }
 
     /// Queues `message` until the next `flush`. A message for another remote node takes the direct
     /// connection to it. All others go to the home.
-    pub(super) fn queue(&mut self, mut message: ToHome) -> Result<()> {
-        if let ToHome::Peer(envelope) = &mut message {
-            // Compress any page contents for the network.
-            envelope.pack();
-        }
-
+    pub(super) fn queue(&mut self, message: ToHome) -> Result<()> {
         // A node emits all of its messages as `ToHome`, but another node expects a `ToNode`.
         match message {
             ToHome::Peer(envelope) if is_remote(envelope.receiver) => {
                 let node = usize::from(envelope.receiver);
-                self.with_connection_to(node, |it| it.queue(&ToNode::Peer(envelope)))
+                self.with_connection_to(node, |it| it.queue(ToNode::Peer(envelope)))
             }
-            _ => self.home.queue(&message).map_err(lost),
+            _ => self.home.queue(message).map_err(lost),
         }
     }
 
@@ -135,14 +132,14 @@ impl Mesh {
         for node in 0..self.nodes.len() {
             if self.nodes[node]
                 .as_ref()
-                .is_some_and(Connection::is_sending)
+                .is_some_and(|it| it.connection().is_sending())
             {
-                self.with_connection_to(node, Connection::flush)?;
+                self.with_connection_to(node, Channel::flush)?;
             }
         }
 
         // This comes last, because a failure above queues a report for the home.
-        self.home.flush().map(drop).map_err(lost)
+        self.home.flush().map_err(lost)
     }
 
     /// Returns the messages that have arrived on the connections that `poll` has reported as ready.
@@ -153,11 +150,11 @@ impl Mesh {
         let mut polled = polled.iter().copied();
         let mut messages = Vec::new();
         if polled.next() == Some(Readiness::Ready) {
-            messages = read_messages(&mut self.home).map_err(lost)?;
+            messages = self.home.receive().map_err(lost)?;
         }
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_some() && polled.next() == Some(Readiness::Ready) {
-                messages.extend(self.with_connection_to(node, read_messages)?);
+                messages.extend(self.with_connection_to(node, Channel::receive)?);
             }
         }
         Ok(messages)
@@ -168,8 +165,8 @@ impl Mesh {
         &mut self,
         mut handle: impl FnMut(ToNode) -> Result<()>,
     ) -> Result<()> {
-        for connection in self.nodes.iter_mut().flatten() {
-            while let Some(message) = connection.next().map_err(lost)? {
+        for channel in self.nodes.iter_mut().flatten() {
+            while let Some(message) = channel.next_buffered().map_err(lost)? {
                 handle(message)?;
             }
         }

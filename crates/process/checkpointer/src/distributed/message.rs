@@ -9,6 +9,7 @@ use plurix_wire::frame::Message;
 use serde::{Deserialize, Serialize};
 
 use super::affinity::Cpus;
+use super::channel::Supplying;
 use super::layout::Region;
 use super::openmp::Team;
 use super::profile::{PageProfile, Usage};
@@ -236,11 +237,20 @@ macro_rules! supply {
 attach_contents!(ToNode, it in Self::Peer(supply!(it)));
 attach_contents!(ToHome, it in Self::Peer(supply!(it)) | Self::Saved(_, Some(it)));
 
-impl Envelope {
-    /// Shrinks a message that is about to be serialized.
-    pub(super) fn pack(&mut self) {
-        if let supply!(contents) = self {
-            contents.pack();
+impl Supplying for ToNode {
+    fn supplied_mut(&mut self) -> Option<&mut Contents> {
+        match self {
+            Self::Peer(supply!(contents)) => Some(contents),
+            _ => None,
+        }
+    }
+}
+
+impl Supplying for ToHome {
+    fn supplied_mut(&mut self) -> Option<&mut Contents> {
+        match self {
+            Self::Peer(supply!(contents)) => Some(contents),
+            _ => None,
         }
     }
 }

@@ -28,6 +28,7 @@
 //! 3. A call that changes mappings returns only after every node has applied the change.
 
 mod affinity;
+mod channel;
 mod handshake;
 mod home;
 mod layout;
@@ -44,10 +45,8 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use plurix_coherence::{Micros, NodeId};
-use plurix_net::{Connection, NetError};
-use plurix_wire::frame::Message;
+use plurix_net::Connection;
 use rustix::event::{PollFd, poll};
-use serde::de::DeserializeOwned;
 
 use crate::error::{Context as _, Result};
 pub use handshake::{Link, Offer};
@@ -83,17 +82,6 @@ fn send_budget<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usi
     } else {
         0
     }
-}
-
-/// Returns the messages that have arrived on `connection`. Reads until there is a whole one.
-fn receive<M: Message + DeserializeOwned>(connection: &mut Connection) -> Result<Vec<M>, NetError> {
-    let mut messages = Vec::new();
-    while messages.is_empty() && connection.receive()? {
-        while let Some(message) = connection.next()? {
-            messages.push(message);
-        }
-    }
-    Ok(messages)
 }
 
 /// Returns the time since the first call.

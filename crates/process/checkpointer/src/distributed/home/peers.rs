@@ -9,10 +9,11 @@ use plurix_coherence::NodeId;
 use plurix_net::{Connection, NetError};
 
 use crate::distributed::affinity::Cpus;
+use crate::distributed::channel::Channel;
 use crate::distributed::layout::Region;
 use crate::distributed::message::{Report, Setup, ToHome, ToNode};
 use crate::distributed::openmp::Team;
-use crate::distributed::{HOME_NODE, Link, PageProfile, receive, send_budget};
+use crate::distributed::{HOME_NODE, Link, PageProfile, send_budget};
 use crate::error::{Error, Result};
 use crate::image::Vdso;
 
@@ -40,7 +41,7 @@ pub(super) struct Peers {
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) name: String,
-    connection: Option<Connection>,
+    channel: Option<Channel>,
     address: String,
     pub(super) cpus: Cpus,
     /// The latest report.
@@ -129,7 +130,7 @@ impl Peers {
         // Node 0 sorts first (`None`), and nodes on Unix sockets last (`Some(true)`): each node
         // connects to those before it, and other hosts cannot reach a Unix socket.
         self.nodes
-            .sort_by_key(|peer| peer.connection.as_ref().map(Connection::is_local));
+            .sort_by_key(|peer| peer.connection().map(Connection::is_local));
     }
 
     /// Returns the addresses of the nodes if they have changed since the last call.
@@ -144,7 +145,7 @@ impl Peers {
 
     /// Iterates over the connections, which belong to the nodes from 1 on.
     pub(super) fn connections(&self) -> impl Iterator<Item = &Connection> {
-        self.nodes.iter().filter_map(|it| it.connection.as_ref())
+        self.nodes.iter().filter_map(Peer::connection)
     }
 
     /// Returns whether a connection has so many unsent bytes that no pages may be queued.
@@ -155,17 +156,13 @@ impl Peers {
     /// Queues `message` for `node`. Node 0 runs in this process, so its messages go to an inbox,
     /// which the event loop empties with [`take_inbox`](Self::take_inbox). Those for remote nodes
     /// are sent by [`flush`](Self::flush).
-    pub(super) fn send(&mut self, node: NodeId, mut message: ToNode) -> Result<()> {
+    pub(super) fn send(&mut self, node: NodeId, message: ToNode) -> Result<()> {
         if node == HOME_NODE {
             self.inbox.push(message);
             self.has_new_inbox = true;
             return Ok(());
         }
-        if let ToNode::Peer(envelope) = &mut message {
-            // Compress any page contents for the network.
-            envelope.pack();
-        }
-        self.nodes[usize::from(node)].with_connection(|it| it.queue(&message))
+        self.nodes[usize::from(node)].with_channel(|it| it.queue(message))
     }
 
     /// Queues a `message` for every node, including node 0.
@@ -216,14 +213,14 @@ impl Peers {
     /// Sends the queued messages for the other nodes, as far as their connections have room.
     pub(super) fn flush(&mut self) -> Result<()> {
         for peer in &mut self.nodes {
-            peer.with_connection(Connection::flush)?;
+            peer.with_channel(Channel::flush)?;
         }
         Ok(())
     }
 
     /// Returns the messages that have arrived from a remote `node`.
     pub(super) fn receive(&mut self, node: NodeId) -> Result<Vec<ToHome>> {
-        self.nodes[usize::from(node)].with_connection(receive)
+        self.nodes[usize::from(node)].with_channel(Channel::receive)
     }
 
     /// Sends changes of the layout to all nodes.
@@ -306,7 +303,7 @@ impl Peer {
     fn new(name: String, connection: Option<Connection>, cpus: Cpus) -> Self {
         Self {
             name,
-            connection,
+            channel: connection.map(Channel::new),
             address: String::new(),
             cpus,
             report: Report::default(),
@@ -316,15 +313,19 @@ impl Peer {
         }
     }
 
-    /// Applies `operation` to the connection, if there is one.
-    fn with_connection<T: Default>(
+    fn connection(&self) -> Option<&Connection> {
+        self.channel.as_ref().map(Channel::connection)
+    }
+
+    /// Applies `operation` to the channel, if there is one.
+    fn with_channel<T: Default>(
         &mut self,
-        operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
+        operation: impl FnOnce(&mut Channel) -> Result<T, NetError>,
     ) -> Result<T> {
-        let Some(connection) = &mut self.connection else {
+        let Some(channel) = &mut self.channel else {
             return Ok(T::default());
         };
-        operation(connection).map_err(|error| Error::NodeLost(format!("{}: {error}", self.name)))
+        operation(channel).map_err(|error| Error::NodeLost(format!("{}: {error}", self.name)))
     }
 
     /// Reads and drops this node's messages from an ended distribution, so that the next
@@ -334,7 +335,7 @@ impl Peer {
     /// ignored until all of those have arrived.
     fn discard_messages(&mut self) -> Result<()> {
         loop {
-            let messages: Vec<ToHome> = self.with_connection(receive)?;
+            let messages: Vec<ToHome> = self.with_channel(Channel::receive)?;
             if messages.is_empty() {
                 return Ok(());
             }

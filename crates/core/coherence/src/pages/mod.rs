@@ -3,17 +3,21 @@
 //! A *block* is 64 consecutive pages, and a `u64` *mask* has one bit for each of them, with the
 //! lowest page in the lowest bit.
 
+mod dictionary;
+
 use std::ops::Range;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+pub use dictionary::Dictionary;
+use dictionary::packed_bytes;
 
 /// Size of a page, the unit of coherence, in bytes.
 pub const PAGE_BYTES: u64 = 4096;
 /// Size of a block in bytes. A message refers to pages of one block.
 pub const BLOCK_BYTES: u64 = 64 * PAGE_BYTES;
 
-const LINE_BYTES: usize = 64;
 static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
 
 /// A set of pages within one block.
@@ -124,7 +128,7 @@ pub struct Contents {
     pub pages: Pages,
     /// The mask of the pages that are zero, which `bytes` omits.
     zero: u64,
-    /// Empty unless the value is [packed](Self::pack). Then each stored page has the mask of its
+    /// Empty unless the value is [packed](Dictionary::pack). Then each stored page has the mask of its
     /// cache lines that are stored.
     lines: Vec<u64>,
     #[serde(skip)]
@@ -226,25 +230,6 @@ impl Contents {
         stored.with(stored.mask & lower_pages).bytes()
     }
 
-    /// Compresses the pages for sending, by omitting their 64-byte cache lines that are all zero.
-    /// Does nothing unless that saves more than a quarter of the size.
-    ///
-    /// A packed value must only be serialized. The receiver unpacks it with
-    /// [`attach`](Self::attach).
-    pub fn pack(&mut self) {
-        // One mask per page, with a bit for each cache line that is kept.
-        let lines = Vec::from_iter(self.bytes.chunks(PAGE_BYTES as usize).map(nonzero_lines));
-        if packed_bytes(&lines) >= self.bytes.len() / 4 * 3 {
-            return;
-        }
-        let mut packed = Vec::with_capacity(packed_bytes(&lines));
-        for range in line_ranges(&lines) {
-            packed.extend_from_slice(&self.bytes[range]);
-        }
-        self.lines = lines;
-        self.bytes = packed.into();
-    }
-
     /// Returns the bytes that serialization omits.
     #[must_use]
     pub fn attachment(&self) -> &[u8] {
@@ -252,78 +237,28 @@ impl Contents {
     }
 
     /// Completes a deserialized value with the `bytes` of its pages, which travel separately as its
-    /// [`attachment`](Self::attachment). If the sender has [packed](Self::pack) them by omitting
-    /// the cache lines that are zero, restores those cache lines.
+    /// [`attachment`](Self::attachment). If the sender has packed the value, the receiver must then
+    /// [unpack](crate::Dictionary::unpack) it.
     ///
     /// # Errors
     /// If `bytes` has the wrong length.
     pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
-        let lines = std::mem::take(&mut self.lines);
-        let stored_bytes = self.stored().bytes();
-        let is_plain = lines.is_empty() && bytes.len() == stored_bytes;
-        self.bytes = if is_plain {
-            bytes
+        let is_valid = if self.lines.is_empty() {
+            bytes.len() == self.stored().bytes()
         } else {
-            unpack(&bytes, &lines, stored_bytes)?
+            self.lines.len() == self.stored().mask.count_ones() as usize
+                && bytes.len() == packed_bytes(&self.lines)
         };
-        Ok(())
+        self.bytes = bytes;
+        is_valid
+            .then_some(())
+            .ok_or(plurix_wire::Error::Invalid("length of pages"))
     }
-}
-
-/// Restores `length` bytes of pages from their `packed` cache lines. `lines` must have one mask per
-/// page, of the cache lines that `packed` contains. The others are zero.
-fn unpack(mut packed: &[u8], lines: &[u64], length: usize) -> Result<Bytes, plurix_wire::Error> {
-    if lines.len() * PAGE_BYTES as usize != length || packed.len() != packed_bytes(lines) {
-        return Err(plurix_wire::Error::Invalid("length of pages"));
-    }
-    let mut unpacked = vec![0; length];
-    for range in line_ranges(lines) {
-        packed.copy_to_slice(&mut unpacked[range]);
-    }
-    Ok(unpacked.into())
-}
-
-/// Returns the mask of the cache lines of `page` that are not zero.
-fn nonzero_lines(page: &[u8]) -> u64 {
-    // The first byte decides most cases without a comparison of the whole cache line.
-    let is_nonzero = |line: &[u8]| line[0] != 0 || *line != ZEROS[..LINE_BYTES];
-    let (lines, _) = page.as_chunks::<LINE_BYTES>();
-    lines
-        .iter()
-        .rfold(0, |mask, line| mask << 1 | u64::from(is_nonzero(line)))
-}
-
-/// Returns the size of the cache lines that are set in one mask per page.
-fn packed_bytes(lines: &[u64]) -> usize {
-    let count: usize = lines.iter().map(|mask| mask.count_ones() as usize).sum();
-    count * LINE_BYTES
-}
-
-/// Iterates over the offsets of the cache lines that are set in one mask per page.
-fn line_ranges(lines: &[u64]) -> impl Iterator<Item = Range<usize>> {
-    lines.iter().enumerate().flat_map(|(page, &mask)| {
-        let offset = move |line: u32| page * PAGE_BYTES as usize + line as usize * LINE_BYTES;
-        runs_of_ones(mask).map(move |run| offset(run.start)..offset(run.end))
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sparse_pages_are_packed() {
-        let mut bytes = vec![0; 3 * PAGE_BYTES as usize];
-        (bytes[63], bytes[64], bytes[3 * PAGE_BYTES as usize - 1]) = (1, 2, 3);
-        let contents = Contents::new(Pages::at(0).with(0b1011), bytes);
-        let mut packed = contents.clone();
-        packed.pack();
-        let attachment = Bytes::copy_from_slice(packed.attachment());
-        assert_eq!(attachment.len(), 3 * LINE_BYTES);
-        assert!(packed.clone().attach(attachment.slice(1..)).is_err());
-        packed.attach(attachment).unwrap();
-        assert_eq!(packed, contents);
-    }
 
     #[test]
     fn a_range_is_covered_by_whole_pages() {
