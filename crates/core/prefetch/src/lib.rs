@@ -7,8 +7,7 @@
 //! faulting instruction is unknown here, so streams are distinguished by their positions. An
 //! iterative program repeats its streams, so a miss at the start of one predicts its length.
 //!
-//! A *position* is a page number or a byte address, as the caller chooses. The caller also decides
-//! which of the predicted positions to request.
+//! A *position* is a page number. The caller decides which of the predicted positions to request.
 
 use std::collections::VecDeque;
 
@@ -52,10 +51,10 @@ impl Stream {
         (0..i64::from(self.window)).map(move |it| self.first + it * self.stride)
     }
 
-    /// Returns whether a miss at `position` is at most `tolerance` away from the stream's end.
+    /// Returns whether a miss at `position` is at the stream's end.
     #[inline]
-    pub fn is_continued_by(self, position: i64, tolerance: u64) -> bool {
-        self.window > 0 && self.end().abs_diff(position) <= tolerance
+    pub fn is_continued_by(self, position: i64) -> bool {
+        self.window > 0 && self.end() == position
     }
 
     /// Returns the size of the next request: twice the latest, but at most `window_max`.
@@ -86,15 +85,15 @@ pub struct Detector<const STREAMS: usize = 16> {
 impl<const STREAMS: usize> Detector<STREAMS> {
     /// Returns the stream that a miss at `position` [continues](Stream::is_continued_by), and
     /// whether that stream has been continued before.
-    pub fn stream(&self, position: i64, tolerance: u64) -> Option<(Stream, bool)> {
-        let stream = self.streams[self.index(position, tolerance)?];
+    pub fn stream(&self, position: i64) -> Option<(Stream, bool)> {
+        let stream = self.streams[self.index(position)?];
         Some((stream.latest, stream.is_continued))
     }
 
     /// Records the request for a miss at `position`. The request replaces the stream that the miss
     /// continues, or else the least recently used stream.
-    pub fn record_request(&mut self, position: i64, tolerance: u64, request: Stream) {
-        let at = self.index(position, tolerance);
+    pub fn record_request(&mut self, position: i64, request: Stream) {
+        let at = self.index(position);
         let continued = at.and_then(|at| self.streams.remove(at));
         self.streams.truncate(STREAMS - 1);
         self.streams.push_front(TrackedStream {
@@ -108,7 +107,7 @@ impl<const STREAMS: usize> Detector<STREAMS> {
     /// If a stream started at `position` and none ends there, records and returns one request for
     /// all positions of that stream, but at most `window_max`.
     pub fn repeat(&mut self, position: i64, window_max: u32) -> Option<Stream> {
-        if self.index(position, 0).is_some() {
+        if self.index(position).is_some() {
             return None;
         }
         let mut streams = self.streams.iter();
@@ -131,16 +130,14 @@ impl<const STREAMS: usize> Detector<STREAMS> {
         self.misses.push_front(position);
     }
 
-    /// Returns the stride if `position` and two recent misses are equally spaced, within
-    /// `tolerance`. Strides that are not longer than `ignored` are skipped.
-    pub fn stride(&self, position: i64, tolerance: u64, ignored: u64) -> Option<i64> {
-        let was_missed = |at: i64| self.misses.iter().any(|it| it.abs_diff(at) <= tolerance);
+    /// Returns the stride if `position` and two recent misses are equally spaced.
+    pub fn stride(&self, position: i64) -> Option<i64> {
         let mut strides = self.misses.iter().map(|previous| position - previous);
-        strides.find(|it| it.unsigned_abs() > ignored && was_missed(position - 2 * it))
+        strides.find(|it| *it != 0 && self.misses.contains(&(position - 2 * it)))
     }
 
-    fn index(&self, position: i64, tolerance: u64) -> Option<usize> {
+    fn index(&self, position: i64) -> Option<usize> {
         let mut streams = self.streams.iter();
-        streams.position(|it| it.latest.is_continued_by(position, tolerance))
+        streams.position(|it| it.latest.is_continued_by(position))
     }
 }

@@ -251,8 +251,6 @@ pub enum CoveragePoint {
         CopyRelayed,
         /// A cache returned a copy whose lease had expired.
         CopyReturned,
-        /// A cache requested write access for a read fault.
-        MigratoryPredicted,
         /// A node delayed other nodes with a time slice, or delayed an invalidation.
         NodeDelaying,
         /// A thread read an old value from a page whose invalidation was delayed.

@@ -16,7 +16,6 @@
 
 use std::ops::Range;
 
-use super::migratory::FaultKind;
 use super::update_push::{Timing, Use};
 use super::{Cache, Fault, Frames, NO_OPTIONAL_PAGES};
 use crate::{Access, Claim, MEMORY, Micros, Pages, Request, ThreadId};
@@ -80,7 +79,6 @@ impl Cache {
     pub fn on_spin_loop(&mut self, address: u64) {
         let page = Pages::at(address);
         self.blocks.of(page).invalidate_lazily &= !page.mask;
-        self.migratory.forget(page);
         self.on_barrier();
     }
 
@@ -124,9 +122,8 @@ impl Cache {
             self.wait_for_page(fault, group, &mapping, now);
         }
 
-        // Prefetch the pages that followed this fault last time, and those ahead of a sweep.
+        // Prefetch the pages that followed this fault last time.
         self.prefetch_writes_first(predicted_faults);
-        self.prefetch_next_block(fault, group, &mapping);
         Ok(())
     }
 
@@ -152,7 +149,7 @@ impl Cache {
             self.check_handover(page, now);
             self.update_contention(fault, now);
             self.update_thrashing(page);
-            self.fetch(fault, group, mapping, now);
+            self.fetch(fault, group, mapping);
         }
     }
 
@@ -306,24 +303,19 @@ impl Cache {
     }
 
     /// Requests the page of `fault`. Normally also prefetches its neighbors in `group`, and
-    /// further pages in the address range `mapping` that will probably be needed. Also trains the
-    /// predictors with the fault.
-    fn fetch(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
+    /// further pages in the address range `mapping` that will probably be needed.
+    fn fetch(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>) {
         let page = Pages::at(fault.address);
         let is_long_slice = self.thrashing.is_long_slice();
-        // This may be `Write` for a read fault, if a write will probably follow.
-        let access = self.access_to_request(fault, now);
-
-        // If the page was lost, learn how many phases later it is needed again. `train_predictors`
-        // does so only for the fault's own access, and so misses a predicted write.
-        let first_use = Use {
-            access,
-            phase: self.phase,
-            delay: self.delay_for_fault(now),
-            timing: Timing::Prompt,
-        };
         let block = self.blocks.of(page);
-        block.history.on_fault(page.mask, first_use);
+
+        // During a long time slice, this node defers other nodes' requests for its pages anyway. It
+        // therefore takes a page that it has written before for writing, to save a later fault.
+        let access = if is_long_slice && block.ever_writable & page.mask != 0 {
+            Access::Write
+        } else {
+            fault.access
+        };
 
         // From the block's second fetch on, its never requested pages are *optional*: the owner
         // sends them along only if that is cheap. This counts the fetch, so it precedes the return.
@@ -339,7 +331,7 @@ impl Cache {
     }
 
     /// Requests `access` to the page of `fault`, its neighbors in `group`, and the pages in
-    /// `mapping` that the prefetchers predict, with one request per block. The mask `optional` has
+    /// `mapping` that the prefetcher predicts, with one request per block. The mask `optional` has
     /// further pages of the faulting block, which the owner adds only if that is cheap.
     fn request_with_prefetching(
         &mut self,
@@ -367,7 +359,7 @@ impl Cache {
         }
     }
 
-    /// Trains the sequential and stride prefetchers with `fault`, and returns the pages that will
+    /// Trains the sequential prefetcher with `fault`, and returns the pages that will
     /// probably need `access`, with one entry per block. The first entry includes `group`, which
     /// has the faulting page and its neighbors.
     fn predict_wanted_pages(&mut self, fault: Fault, group: Pages, access: Access) -> Vec<Pages> {
@@ -380,36 +372,12 @@ impl Cache {
         }
         let mut wanted = vec![wanted_in_block];
 
-        // The prefetchers need the number of cached pages directly below the fault, because a sweep
+        // The prefetcher needs the number of cached pages directly below the fault, because a sweep
         // passes those without faulting.
         let cached_below = self.blocks.cached_pages_below(page, access);
-        self.addresses
-            .add_predictions(&mut wanted, fault.address, access, group, cached_below);
+        self.sequential
+            .add_predictions(&mut wanted, fault.address, access, cached_below);
         wanted
-    }
-
-    /// Returns the access to request for `fault`, and trains the predictor of *migratory* pages,
-    /// which each node reads and then writes. A read fault asks for write access if a write will
-    /// probably follow, which saves a second round trip.
-    fn access_to_request(&mut self, fault: Fault, now: Micros) -> Access {
-        let page = Pages::at(fault.address);
-        let block = &self.blocks.by_number[&page.block];
-        let kind = match fault.access {
-            Access::Read => FaultKind::ReadMiss,
-            // A write to a page of which this node already has a readable copy.
-            Access::Write if block.valid & page.mask != 0 => FaultKind::Upgrade,
-            Access::Write => FaultKind::WriteMiss,
-        };
-        // This is `Write` for every write fault, and for a read of a page that seems migratory.
-        let predicted = self.migratory.on_fault(page, kind, now);
-
-        // During a long time slice, this node defers other nodes' requests for its pages anyway. It
-        // therefore takes a page that it has written before for writing, to save a later fault.
-        if self.thrashing.is_long_slice() && block.ever_writable & page.mask != 0 {
-            Access::Write
-        } else {
-            predicted
-        }
     }
 
     /// Returns the mask of the pages in the 64-page block of `pages` that must not be prefetched

@@ -25,7 +25,6 @@ mod fault;
 mod hold_window;
 mod lamport_clock;
 mod lease;
-mod migratory;
 mod pin;
 mod prefetch;
 mod relay;
@@ -56,10 +55,9 @@ use early_requests::EarlyRequests;
 use hold_window::HoldWindows;
 use lamport_clock::LamportClock;
 use lease::Expiries;
-use migratory::Migratory;
 pub use pin::PinId;
 use pin::Pins;
-use prefetch::{AddressPredictor, Markov};
+use prefetch::{Markov, Sequential};
 use relay::Relay;
 use snapshot::Snapshot;
 pub use snapshot::{OwnedPages, Ownership};
@@ -186,8 +184,7 @@ pub struct Cache {
     slice_age: u64,
     snapshot: Snapshot,
     thrashing: Thrashing,
-    migratory: Migratory,
-    addresses: AddressPredictor,
+    sequential: Sequential,
     markov: Markov,
     messages: VecDeque<(NodeId, Message)>,
 }
@@ -345,7 +342,6 @@ impl Cache {
     ) -> Result<(), F::Error> {
         self.relay.on_supply(supply.pages);
         self.learn_popularity_from(supply);
-        self.migratory.record_checksums(&supply.contents);
         self.accept_supply(sender, supply);
 
         // If this node has relayed copies of a page before becoming its owner, it cannot write that

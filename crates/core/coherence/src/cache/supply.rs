@@ -203,9 +203,6 @@ impl Cache {
     /// Queues the [`Supply`] message that answers `request`, and returns the size of its `contents`
     /// in bytes.
     fn send_supply(&mut self, request: Request, grant: Grant, contents: Contents) -> usize {
-        // Some pages were fetched for writing after a mere read fault, because a write was
-        // predicted. Their outgoing contents show the predictor whether that write has happened.
-        self.migratory.verify_predictions(&contents);
         let size = contents.pages.bytes();
 
         // The receiver has not asked for evicted pages. They are supplied for reading, because it

@@ -68,38 +68,6 @@ impl Cache {
         }
         page.with(page.mask | (companions & in_mapping))
     }
-
-    /// Prefetches pages of the next 64-page block if a sweep over memory is about to enter it. That
-    /// is assumed if `group`, the pages fetched for `fault`, reaches the end of its own block.
-    ///
-    /// The sweep probably needs the pages that other nodes took together with the next block's
-    /// first page. Only those in the address range `mapping` are requested.
-    pub(super) fn prefetch_next_block(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>) {
-        // The mask of the first page of a block.
-        const FIRST_PAGE: u64 = 1;
-        let next = Pages::within(group.block + 1, mapping);
-
-        // The highest bits of a mask are the last pages. The last page alone is not a sweep.
-        let reaches_end_of_block = group.mask.leading_ones() > 1;
-        if !reaches_end_of_block {
-            return;
-        }
-
-        // If another node works in that block, prefetching could take that node's pages.
-        if self.has_other_node_faulted_on(next.block) {
-            return;
-        }
-
-        // Nothing is prefetched unless the first page was lost and has not been used since.
-        if let Some(block) = self.blocks.by_number.get(&next.block)
-            && let Some(lost_together) = block.history.lost_together_with(FIRST_PAGE, fault.access)
-        {
-            // Other nodes have requested these pages in advance for this phase.
-            let needed_by_others = block.pushed_away.get(self.phase);
-            let wanted = next.mask & lost_together & !needed_by_others;
-            self.prefetch(next.with(wanted), fault.access.into());
-        }
-    }
 }
 
 /// Returns the mask of the pages of `block` that a `sweep` over memory will probably need after its

@@ -81,7 +81,7 @@ impl Station {
     /// Requests a missed page and, if the misses are sequential, the pages after it.
     fn fetch_on_miss(&mut self, page: PageNumber) {
         let stream = self.read_ahead_window.stream;
-        let size = if stream.is_continued_by(page.0.into(), 0) {
+        let size = if stream.is_continued_by(page.0.into()) {
             u64::from(stream.next_window(self.settings.read_ahead))
         } else {
             1

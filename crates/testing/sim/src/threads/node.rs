@@ -268,13 +268,10 @@ impl World {
                 it.state = State::Faulting(address, access, true);
                 let was_spinning = std::mem::take(&mut it.is_spinning);
                 cache.on_fault(&mut self.machine, fault(address, access), now)?;
-                let may_predict = access == Access::Read && !cache.is_delaying();
                 if was_spinning {
                     cache.on_spin_loop(address);
                 }
-                let asks_to_write = self.send_home(node, None);
-                let is_predicted = may_predict && asks_to_write;
-                (self.machine).cover(CoveragePoint::MigratoryPredicted, is_predicted);
+                self.send_home(node, None);
                 return Ok(());
             }
             State::Trapped => {}
@@ -343,15 +340,13 @@ impl World {
         }
     }
 
-    /// Sends the cache's messages, and then `last` to the home. Returns whether one is a request
-    /// for writing.
-    fn send_home(&mut self, id: NodeId, last: Option<Message>) -> bool {
-        let (mut asks_to_write, node) = (false, usize::from(id));
+    /// Sends the cache's messages, and then `last` to the home.
+    fn send_home(&mut self, id: NodeId, last: Option<Message>) {
+        let node = usize::from(id);
         while let Some((receiver, message)) = self.nodes[node].cache.poll() {
             let (machine, it) = (&mut self.machine, &self.nodes[node]);
             if let Request(request) = message {
                 let is_early = it.barrier.as_ref().is_some_and(|it| request.phase > it.1);
-                asks_to_write |= request.claim == Claim::Write;
                 let is_own = request.requester == id;
                 machine.cover(CoveragePoint::PushRequested, is_early && is_own);
                 machine.cover(CoveragePoint::TimedPushRequested, request.delay > 0);
@@ -361,6 +356,5 @@ impl World {
             self.send(id, receiver, Message::Pages(it.rounds.1, message));
         }
         last.into_iter().for_each(|it| self.send(id, MEMORY, it));
-        asks_to_write
     }
 }

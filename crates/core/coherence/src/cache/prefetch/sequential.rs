@@ -6,28 +6,47 @@
 
 use plurix_prefetch::{Detector, Stream};
 
-use super::STREAMS;
-use crate::{Access, BLOCK_BYTES, ByAccess, PAGE_BYTES};
+use crate::{Access, BLOCK_BYTES, ByAccess, PAGE_BYTES, Pages};
 
+/// Number of tracked sweeps. Each thread of a node may sweep over several arrays.
+const STREAMS: usize = 64;
 const BLOCK_PAGES: u32 = (BLOCK_BYTES / PAGE_BYTES) as u32;
 /// Maximum number of pages that one fault requests.
 const WINDOW_MAX: u32 = 512;
 /// Maximum growth of the window per fault, in pages. It limits how far a sweep overshoots into the
 /// data of other nodes.
 const GROWTH_MAX: u32 = 32;
-/// The tolerance with which the detector compares page numbers.
-const EXACT: u64 = 0;
 
 /// The sweeps over consecutive pages, for reading and for writing.
 #[derive(Debug, Default)]
 pub(crate) struct Sequential(ByAccess<Detector<STREAMS>>);
 
 impl Sequential {
-    /// Records a fault at `address`, and returns the consecutive page numbers to fetch for it.
+    /// Records a fault at `address`, and appends the pages to fetch for it to `wanted`, whose
+    /// entries each cover one 64-page block.
     ///
     /// The node already has the `cached_below` pages directly below that address, so an ascending
     /// sweep may have passed them without a fault.
-    pub(crate) fn on_fault(&mut self, address: u64, access: Access, cached_below: u32) -> Stream {
+    pub(crate) fn add_predictions(
+        &mut self,
+        wanted: &mut Vec<Pages>,
+        address: u64,
+        access: Access,
+        cached_below: u32,
+    ) {
+        // A descending sweep can reach negative page numbers, which the conversion drops.
+        let sweep = self.on_fault(address, access, cached_below);
+        for page_number in sweep.positions().flat_map(u64::try_from) {
+            let page = Pages::at(page_number * PAGE_BYTES);
+            match wanted.last_mut() {
+                Some(last) if last.block == page.block => last.mask |= page.mask,
+                _ => wanted.push(page),
+            }
+        }
+    }
+
+    /// Records a fault, and returns the consecutive page numbers to fetch for it.
+    fn on_fault(&mut self, address: u64, access: Access, cached_below: u32) -> Stream {
         let detector = &mut self.0[access];
         let page = (address / PAGE_BYTES) as i64;
 
@@ -60,7 +79,7 @@ fn continue_sweep(
         window: sweep.next_window(window_max),
     };
     // The detector finds the request to replace by the page at which it has expected the miss.
-    detector.record_request(expected_page, EXACT, request);
+    detector.record_request(expected_page, request);
     Some(request)
 }
 
@@ -70,7 +89,7 @@ fn continue_sweep(
 fn find_sweep(detector: &Detector<STREAMS>, page: i64, cached_below: u32) -> Option<(Stream, i64)> {
     for skipped in 0..=i64::from(cached_below) {
         let expected_page = page - skipped;
-        let Some((sweep, _was_continued)) = detector.stream(expected_page, EXACT) else {
+        let Some((sweep, _was_continued)) = detector.stream(expected_page) else {
             continue;
         };
 
@@ -90,16 +109,13 @@ fn find_sweep(detector: &Detector<STREAMS>, page: i64, cached_below: u32) -> Opt
 /// If the two pages above have recently missed, the sweep descends, and the page below is fetched
 /// too. Any other miss fetches only its own page.
 fn start_sweep(detector: &mut Detector<STREAMS>, page: i64) -> Stream {
-    // `Detector::stride` returns the distance at which `page` and two recent misses are equally
-    // spaced, if any. Only a distance of zero, which is the same page again, is ignored.
-    let longest_ignored_stride = 0;
-    let is_descending = detector.stride(page, EXACT, longest_ignored_stride) == Some(-1);
+    let is_descending = detector.stride(page) == Some(-1);
     let request = Stream {
         first: page,
         stride: if is_descending { -1 } else { 1 },
         window: if is_descending { 2 } else { 1 },
     };
-    detector.record_request(page, EXACT, request);
+    detector.record_request(page, request);
     request
 }
 

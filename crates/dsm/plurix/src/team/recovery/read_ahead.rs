@@ -60,8 +60,8 @@ impl ReadAhead {
     /// load, returns the following pages within `region`.
     pub(super) fn predict(&mut self, range: PageRange, region: PageRange) -> Option<PageRange> {
         let request = Stream::sequential(range.first.0, range.count);
-        let is_stream = self.streams.stream(request.first, 0).is_some();
-        self.streams.record_request(request.first, 0, request);
+        let is_stream = self.streams.stream(request.first).is_some();
+        self.streams.record_request(request.first, request);
         if !is_stream || range.count < SERVED_PAGES_MAX {
             return None;
         }

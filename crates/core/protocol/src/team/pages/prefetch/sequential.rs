@@ -29,7 +29,7 @@ impl SequentialPrefetcher {
     /// Two adjacent misses are not enough to prefetch, because a scan of every other block may end
     /// one row next to where it starts the following row.
     fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
-        match self.0.stream(page.0.into(), 0) {
+        match self.0.stream(page.0.into()) {
             Some((stream, true)) => stream.next_window(max_pages).max(1),
             _ => 1,
         }
@@ -38,7 +38,7 @@ impl SequentialPrefetcher {
     /// Records that `range` was requested.
     pub(in crate::team) fn record_request(&mut self, range: PageRange) {
         let request = Stream::sequential(range.first.0, range.count);
-        self.0.record_request(request.first, 0, request);
+        self.0.record_request(request.first, request);
     }
 }
 

@@ -45,7 +45,7 @@ impl StridePrefetcher {
         }
         let position = i64::from(page.0);
         let stride = (miss.is_isolated && settings.max_stride_pages > 0)
-            .then(|| self.detector.stride(position, 0, 0))
+            .then(|| self.detector.stride(position))
             .flatten()
             .filter(|stride| allows_stride(PageNumber(page.0.wrapping_sub(*stride as u32))));
         if miss.is_isolated {
@@ -55,7 +55,7 @@ impl StridePrefetcher {
         let repeated_max = settings.max_repeated_pages.min(max_pages);
         match self.detector.repeat(position, repeated_max) {
             Some(repeated) => request = repeated,
-            None => self.detector.record_request(position, 0, request),
+            None => self.detector.record_request(position, request),
         }
         if let Some(stride) = stride.filter(|_| request.window == 1) {
             let depth = self.grow_stride_window(stride, settings.max_stride_pages);
