@@ -46,7 +46,8 @@ use plurix_wire::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Access, Claim, Contents, Message, Micros, NodeId, Pages, Phase, Request, Supply, ThreadId,
+    Access, Claim, Contents, MEMORY, Message, Micros, NodeId, Pages, Phase, Request, Supply,
+    ThreadId,
 };
 use arrivals::Arrivals;
 use block_table::BlockTable;
@@ -144,7 +145,7 @@ struct Outdated {
     until: Micros,
 }
 
-/// The cache of one node, or that of [`MEMORY`](crate::MEMORY).
+/// The cache of one node, or that of [`MEMORY`].
 #[derive(Debug, Default)]
 pub struct Cache {
     id: NodeId,
@@ -193,6 +194,12 @@ impl Cache {
     /// Creates the cache of node `id`, which has no pages, or that of memory, which owns all.
     #[must_use]
     pub fn new(id: NodeId, invalidation: Invalidation) -> Self {
+        // Memory has no threads that could gain from a delay, and its host needs the space.
+        let invalidation = if id == MEMORY {
+            Invalidation::Immediate
+        } else {
+            invalidation
+        };
         Self {
             id,
             invalidation,

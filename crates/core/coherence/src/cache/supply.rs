@@ -392,3 +392,29 @@ fn protect_and_read<F: Frames>(
         was_mapped,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::NodeState;
+    use crate::cache::testing::Zeros;
+
+    #[test]
+    fn memory_frees_a_page_as_soon_as_it_has_given_it_away() {
+        let mut memory = Cache::new(MEMORY, Invalidation::Adaptive);
+        let mut frames = Zeros::default();
+        let pages = Pages::at(0);
+        let request = Request {
+            requester: 0,
+            pages,
+            optional: NO_OPTIONAL_PAGES,
+            claim: Claim::Write,
+            phase: 0,
+            delay: 0,
+            age: Request::OLDEST_AGE,
+        };
+        let Ok(()) = memory.receive(&mut frames, 0, Message::Request(request), 0);
+        let Ok(_) = memory.advance(&mut frames, 0, NodeState::Idle, usize::MAX);
+        assert_eq!(frames.evicted_bytes, pages.bytes());
+    }
+}

@@ -13,7 +13,10 @@ pub(super) const ARRAY: Range<u64> = 0..32 * BLOCK_BYTES;
 const FAULTS_MAX: u64 = 10;
 
 /// Memory that is always zero.
-struct Zeros;
+#[derive(Default)]
+pub(super) struct Zeros {
+    pub(super) evicted_bytes: usize,
+}
 
 impl Frames for Zeros {
     type Error = Infallible;
@@ -30,7 +33,8 @@ impl Frames for Zeros {
         Ok(Contents::with_zeros(pages, pages.mask, Vec::new()))
     }
 
-    fn evict(&mut self, _: Pages) -> Result<(), Infallible> {
+    fn evict(&mut self, pages: Pages) -> Result<(), Infallible> {
+        self.evicted_bytes += pages.bytes();
         Ok(())
     }
 
@@ -42,6 +46,7 @@ impl Frames for Zeros {
 /// Three caches whose messages take no time.
 pub(super) struct Cluster {
     caches: [Cache; 3],
+    frames: Zeros,
     phase: Phase,
     now: Micros,
 }
@@ -50,6 +55,7 @@ impl Cluster {
     pub(super) fn new() -> Self {
         Self {
             caches: [0, 1, MEMORY].map(|id| Cache::new(id, Invalidation::Immediate)),
+            frames: Zeros::default(),
             phase: 0,
             now: 0,
         }
@@ -60,7 +66,8 @@ impl Cluster {
         loop {
             let (mut messages, mut deadlines) = (Vec::new(), Vec::new());
             for cache in &mut self.caches {
-                let Ok(deadline) = cache.advance(&mut Zeros, self.now, NodeState::Idle, usize::MAX);
+                let Ok(deadline) =
+                    cache.advance(&mut self.frames, self.now, NodeState::Idle, usize::MAX);
                 deadlines.extend(deadline);
                 while let Some((receiver, message)) = cache.poll() {
                     messages.push((cache.id, receiver, message));
@@ -71,7 +78,7 @@ impl Cluster {
             }
             for (sender, receiver, message) in messages {
                 let cache = self.caches.iter_mut().find(|it| it.id == receiver).unwrap();
-                let Ok(()) = cache.receive(&mut Zeros, sender, message, self.now);
+                let Ok(()) = cache.receive(&mut self.frames, sender, message, self.now);
             }
         }
     }
@@ -91,7 +98,7 @@ impl Cluster {
         self.arrive(1);
         self.phase += 1;
         for cache in &mut self.caches[..2] {
-            let Ok(()) = cache.on_release(&mut Zeros, self.phase);
+            let Ok(()) = cache.on_release(&mut self.frames, self.phase);
         }
         self.settle();
     }
@@ -114,7 +121,7 @@ impl Cluster {
                 address,
                 access,
             };
-            let Ok(()) = self.caches[node].on_fault(&mut Zeros, fault, self.now);
+            let Ok(()) = self.caches[node].on_fault(&mut self.frames, fault, self.now);
             self.settle();
             faults += 1;
             assert!(faults < FAULTS_MAX, "the access makes no progress");
