@@ -298,12 +298,14 @@ impl SlotRunner {
     fn stop_stale_workers(&mut self, station: &Station, running: &[Record]) {
         // A job's `claims` have, for each slot, the incarnation (session id) of its station.
         let incarnation = station.incarnation().0;
+        // All workers share one grace period, or the delay would grow with their number.
+        let now = Instant::now();
         self.supervisors.retain(|(number, slot_index), supervisor| {
             let record = running.iter().find(|record| record.number == *number);
             let is_ours = record.is_some_and(|record| record.claims[*slot_index] == incarnation);
             // The other workers follow the first one, which ends the job.
             if record.is_none() && *slot_index > 0 {
-                supervisor.allow_exit();
+                supervisor.allow_exit(now);
             }
             if !is_ours {
                 supervisor.stop();

@@ -129,11 +129,12 @@ impl Supervisor {
         self.stopped.notify_all();
     }
 
-    /// Prevents further restarts, and gives the worker process a moment to exit by itself. The
-    /// session of a killed process on another host than the leader only ends after a timeout.
-    pub(crate) fn allow_exit(&self) {
+    /// Prevents further restarts, and gives the worker process a moment to exit by itself after its
+    /// job has `ended_at` that time. The session of a killed process on another host than the
+    /// leader only ends after a timeout.
+    pub(crate) fn allow_exit(&self, ended_at: Instant) {
         self.state().is_stopped = true;
-        self.await_exit(Instant::now() + EXIT_GRACE);
+        self.await_exit(ended_at + EXIT_GRACE);
     }
 
     /// Waits until the process has exited after [`stop`](Self::stop), or until `deadline`.
