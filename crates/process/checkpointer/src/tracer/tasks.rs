@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::processes::Processes;
 use super::short_transfer::Transfer;
@@ -20,6 +21,9 @@ use crate::sys::{self, Pid, ptrace, signal_bit};
 
 /// The `signal` argument that resumes a thread without delivering a signal.
 pub(super) const NO_SIGNAL: i32 = 0;
+/// Interval between two checks of whether a suspended thread has stopped again. `waitpid` could
+/// block forever, because it reports a killed main thread only after the other threads.
+const GROUP_STOP_POLL: Duration = Duration::from_micros(50);
 
 /// A stopped thread that waits until all pages are loaded.
 #[derive(Debug)]
@@ -182,7 +186,23 @@ impl Tasks {
         let paused = self
             .iter()
             .filter(|task| task.is_paused && Some(task.id.pid) != pid);
-        for tid in Vec::from_iter(paused.map(|task| task.id.tid)) {
+        let (suspended, others): (Vec<_>, Vec<_>) = paused.partition(|task| task.is_suspended);
+        let ids = |tasks: Vec<&Task>| Vec::from_iter(tasks.iter().map(|task| task.id.tid));
+        let (suspended, others) = (ids(suspended), ids(others));
+
+        // A suspended thread is runnable until it has entered its group stop again. No other
+        // process of the job may find that state in `/proc`.
+        self.resume_paused(&suspended)?;
+        for tid in suspended {
+            while procfs::stat(tid).is_ok_and(|stat| stat.state == 'R') {
+                std::thread::sleep(GROUP_STOP_POLL);
+            }
+        }
+        self.resume_paused(&others)
+    }
+
+    fn resume_paused(&mut self, threads: &[Pid]) -> Result<()> {
+        for &tid in threads {
             self.get(tid).is_paused = false;
             // A thread may have been killed while paused.
             ignore_gone(self.resume_interrupted(tid, NO_SIGNAL))?;
