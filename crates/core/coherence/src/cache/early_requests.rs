@@ -31,28 +31,17 @@ impl EarlyRequests {
         }
     }
 
-    /// Removes and returns the requests for the phases up to `last` that pass `is_due`.
-    pub(super) fn take_due(
-        &mut self,
-        last: Phase,
-        is_due: impl Fn(&Request) -> bool,
-    ) -> Vec<Request> {
+    /// Removes and returns the requests for the phases up to `last`.
+    pub(super) fn take_due(&mut self, last: Phase) -> Vec<Request> {
         let mut due = Vec::new();
-        let candidates = Vec::from_iter(self.schedule.extract_if(..=(last, u64::MAX), |_| true));
-        for (phase, block) in candidates {
+        for (phase, block) in self.schedule.extract_if(..=(last, u64::MAX), |_| true) {
             let Some(requests) = self.by_block.get_mut(&block) else {
                 continue;
             };
-            let taken = Vec::from_iter(requests.extract_if(.., |it| it.phase == phase));
+            let taken = requests.extract_if(.., |it| it.phase == phase);
+            due.extend(taken.filter(|it| it.pages.mask != 0));
             if requests.is_empty() {
                 self.by_block.remove(&block);
-            }
-            for request in taken.into_iter().filter(|it| it.pages.mask != 0) {
-                if is_due(&request) {
-                    due.push(request);
-                } else {
-                    self.insert(request);
-                }
             }
         }
         due

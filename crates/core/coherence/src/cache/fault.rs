@@ -65,14 +65,15 @@ impl Cache {
         self.on_barrier();
     }
 
-    /// Returns whether `address` is in a page that the threads need again whenever they lose it.
+    /// Returns whether `address` is in a page that the threads read again whenever they lose it.
+    /// Its invalidation is delayed, unless [`on_spin_loop`](Self::on_spin_loop) is called.
     #[must_use]
-    pub fn is_contended(&self, address: u64) -> bool {
+    pub fn is_read_repeatedly(&self, address: u64) -> bool {
         let page = Pages::at(address);
         self.blocks
             .by_number
             .get(&page.block)
-            .is_some_and(|it| it.contended & page.mask != 0)
+            .is_some_and(|it| it.invalidate_lazily & page.mask != 0)
     }
 
     /// Notes that the latest fault at `address` was in a spin loop, which needs every change.
@@ -146,10 +147,27 @@ impl Cache {
         if is_only_write_protected {
             self.request_unprotection(page, group, mapping);
         } else if !is_on_its_way {
-            self.check_handover(page, now);
+            let access = self.access_to_fetch(fault);
+            self.check_handover(page);
             self.update_contention(fault, now);
             self.update_thrashing(page);
-            self.fetch(fault, group, mapping);
+            self.fetch(Fault { access, ..fault }, group, mapping);
+        }
+    }
+
+    /// Returns the access to request for `fault`.
+    ///
+    /// A reduction of floating-point numbers loads its variable before it replaces it, after another
+    /// node has done the same. A node therefore fetches a page for writing if it has lost it in the
+    /// middle of a phase, and has written it before. Once per phase limits the cost of a mistake.
+    fn access_to_fetch(&mut self, fault: Fault) -> Access {
+        let page = Pages::at(fault.address);
+        let block = self.blocks.of(page);
+        let lost = block.history.lost_during(self.phase);
+        if lost & block.ever_writable & !block.faulted_in_phase.get(self.phase) & page.mask != 0 {
+            Access::Write
+        } else {
+            fault.access
         }
     }
 
@@ -261,9 +279,10 @@ impl Cache {
         block.contended |= page.mask;
 
         // Delay the page's next invalidation if the threads would have gone on reading it. A
-        // barrier would have ended that delay.
-        let is_lost_since_barrier = block.lost_since_barrier.get(self.barriers) & page.mask != 0;
-        if fault.access == Access::Read && is_lost_since_barrier {
+        // barrier would have ended that delay. A single fault per phase is usually a reduction.
+        let lost = block.lost_since_barrier.get(self.barriers);
+        let is_refault = block.faulted_in_phase.get(self.phase) & lost & page.mask != 0;
+        if fault.access == Access::Read && is_refault {
             block.invalidate_lazily |= page.mask;
         }
     }

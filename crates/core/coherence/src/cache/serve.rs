@@ -18,6 +18,10 @@ use plurix_wire::mutant::{self, Mutant};
 use super::{Cache, Frames};
 use crate::{Access, Claim, Message, Micros, NodeId, Pages, Phase, Request};
 
+/// Smaller transfers wait for the fork's message, because one more message would cost more than
+/// their overlap with those of other nodes saves.
+const JOIN_PUSH_BYTES_MIN: usize = 64 << 10;
+
 impl Cache {
     /// Routes a `request` of this or another cache. The part for pages that this cache owns is
     /// queued, to be served by `advance`, and the rest is sent towards its owners.
@@ -36,35 +40,41 @@ impl Cache {
             return;
         }
 
-        if for_this_cache.delay == 0 && self.is_due(&for_this_cache) {
+        let is_due = self.arrived_phase.is_none_or(|it| request.phase <= it);
+        if for_this_cache.delay == 0 && is_due {
             self.queue.push(for_this_cache);
         } else {
             self.early_requests.insert(for_this_cache);
         }
     }
 
-    /// Returns whether this node's threads are done with the pages of `request` until its phase.
-    fn is_due(&self, request: &Request) -> bool {
-        // If the threads take no part in barriers, nothing waits.
-        let Some(arrived) = self.arrived_phase else {
-            return true;
-        };
-
-        // The pages for the next parallel region leave at the join, unless the serial code before
-        // that region may need them. They then cross those that the other nodes push at the join.
-        let is_unused_until_then = request.phase == arrived + 1
-            && self.arrivals.is_serial(arrived)
-            && !self.blocks.by_number[&request.pages.block].is_used_by_serial_code;
-        request.phase <= arrived || is_unused_until_then
-    }
-
     /// Queues the requests that were set aside, and are due since the node's latest arrival.
     pub(super) fn queue_due_requests(&mut self) {
-        let last_candidate = self.arrived_phase.map_or(Phase::MAX, |arrived| arrived + 1);
-        let mut early_requests = std::mem::take(&mut self.early_requests);
-        let due = early_requests.take_due(last_candidate, |it| self.is_due(it));
-        self.early_requests = early_requests;
-        self.queue.extend(due);
+        // If the threads take no part in barriers, nothing waits.
+        let arrived = self.arrived_phase.unwrap_or(Phase::MAX);
+        self.queue.extend(self.early_requests.take_due(arrived));
+        if self.arrivals.is_serial(arrived) {
+            self.queue_requests_for_next_region(arrived + 1);
+        }
+    }
+
+    /// Lets the pages for the parallel region at `phase` leave at the preceding join, unless the
+    /// serial code may need them. They then cross those that the other nodes push at the join.
+    fn queue_requests_for_next_region(&mut self, phase: Phase) {
+        let (mut unused, mut kept): (Vec<_>, Vec<_>) = self
+            .early_requests
+            .take_due(phase)
+            .into_iter()
+            .partition(|it| !self.blocks.by_number[&it.pages.block].is_used_by_serial_code);
+        let is_push = |it: &Request| it.requester != self.id;
+        let pushes = unused.iter().filter(|it| is_push(it));
+        if pushes.map(|it| it.pages.bytes()).sum::<usize>() < JOIN_PUSH_BYTES_MIN {
+            kept.extend(unused.extract_if(.., |it| is_push(it)));
+        }
+        self.queue.extend(unused);
+        for request in kept {
+            self.early_requests.insert(request);
+        }
     }
 
     /// Forwards the part of `request` for pages that this cache does not own to their probable

@@ -70,7 +70,7 @@ impl Cache {
         } = self.choose_answer(frames, request, now);
         let mut size = 0;
         if copied != 0 {
-            size += self.supply_copies(frames, request.with(copied), with_contents)?;
+            size += self.supply_copies(frames, request.with(copied), with_contents, now)?;
         }
         if moved != 0 {
             size += self.supply_ownership(frames, request.with(moved), with_contents, now)?;
@@ -139,6 +139,7 @@ impl Cache {
         frames: &mut F,
         request: Request,
         with_contents: u64,
+        now: Micros,
     ) -> Result<usize, F::Error> {
         let pages = request.pages;
         let block = self.blocks.of(pages);
@@ -156,7 +157,7 @@ impl Cache {
         let size = self.send_supply(request, Grant::Copies, protected.contents);
 
         // The threads have lost write access. Request it for when they will probably need it again.
-        self.on_loss(request.with(protected.was_writable), Access::Write);
+        self.on_loss(request.with(protected.was_writable), Access::Write, now);
         self.grant_leases(request.requester, pages);
         Ok(size)
     }
@@ -196,7 +197,7 @@ impl Cache {
 
         // The threads have lost even read access to the pages that were mapped. Request those for
         // when they will probably be needed again.
-        self.on_loss(request.with(lost & protected.was_mapped), Access::Read);
+        self.on_loss(request.with(lost & protected.was_mapped), Access::Read, now);
         Ok(size)
     }
 
@@ -243,7 +244,7 @@ impl Cache {
         let valid = request.pages.with(request.pages.mask & block.valid);
         let used = valid.mask & block.mapped(Access::Read);
         self.invalidate_locally(frames, valid, now)?;
-        self.on_loss(request.with(used), Access::Read);
+        self.on_loss(request.with(used), Access::Read, now);
         Ok(())
     }
 
@@ -292,7 +293,7 @@ impl Cache {
 
     /// Records that the threads have lost `access` to the pages of another cache's request `cause`,
     /// and requests them in advance for the time at which they will probably be needed again.
-    fn on_loss(&mut self, cause: Request, access: Access) {
+    fn on_loss(&mut self, cause: Request, access: Access, now: Micros) {
         let pages = cause.pages;
         if pages.mask == 0 {
             return;
@@ -326,14 +327,14 @@ impl Cache {
         };
         let predictable = pages.mask & !taken_back;
         if predictable != 0 {
-            self.request_in_advance(cause.with(predictable), access, phase);
+            self.request_in_advance(cause.with(predictable), access, phase, now);
         }
     }
 
     /// Requests the pages of `cause`, to which the threads have lost `access` in `phase`, for the
     /// time at which they were needed after earlier such losses. Their owner then sends them before
     /// that time, usually at a barrier, which saves the faults.
-    fn request_in_advance(&mut self, cause: Request, access: Access, phase: Phase) {
+    fn request_in_advance(&mut self, cause: Request, access: Access, phase: Phase, now: Micros) {
         // Losses are comparable only at the same position in the program, which the call sites of
         // the recent barriers identify. `None` means that the threads have not arrived at `phase`.
         let Some(position) = self.arrivals.position(phase) else {
@@ -342,10 +343,11 @@ impl Cache {
 
         // The history records this loss, and predicts which pages need which access in which phase.
         let pages = cause.pages;
+        let is_at_barrier = cause.is_prediction() && cause.delay == 0;
         let moment = Moment {
             position,
             phase,
-            is_at_barrier: cause.is_prediction() && cause.delay == 0,
+            time: (!is_at_barrier).then(|| self.time_in_phase(now)),
         };
         let history = &mut self.blocks.of(pages).history;
         for prediction in history.on_loss(pages.mask, access, moment) {

@@ -6,8 +6,7 @@
 //! ```
 //!
 //! Each static loop has such pages: the last elements of one thread share a page with the first
-//! elements of the next. So does the variable of a reduction, whose page all threads read at the
-//! start of their region. A push at the barrier would come too early for the late use. The
+//! elements of the next. A push at the barrier would come too early for the late use. The
 //! [rule](super::update_push) for that use therefore has a [delay](crate::Request::delay), which is
 //! at most half of the time at which the page was needed.
 //!
@@ -20,7 +19,7 @@ use super::Cache;
 use crate::{Micros, Pages, Phase};
 
 /// A shorter delay leaves too little time for the owner's use, or for the transfer.
-const DELAY_MIN: Micros = 128;
+pub(super) const DELAY_MIN: Micros = 128;
 /// A node that has handed a page over too early keeps it for up to this many phases.
 const REFUSAL_PHASES: Phase = 1024;
 
@@ -30,14 +29,13 @@ pub(super) struct TimedPushes {
     phase: Phase,
     /// The [computing time](super::waits::Waits::computing_time) at which the phase has begun.
     began_at: Micros,
-    /// The pages that this node has handed over, each with the time in the phase before which a
-    /// fault shows that the node was still using them.
-    handed_over: Vec<(Pages, Micros)>,
+    /// The pages that this node has handed over.
+    handed_over: Vec<Pages>,
 }
 
 impl Cache {
     /// Returns for how long the threads have computed in the current phase.
-    fn time_in_phase(&mut self, now: Micros) -> Micros {
+    pub(super) fn time_in_phase(&mut self, now: Micros) -> Micros {
         let time = self.waits.computing_time(now);
         if self.timed_pushes.phase != self.phase {
             self.timed_pushes = TimedPushes {
@@ -59,11 +57,12 @@ impl Cache {
         1 << latest.ilog2()
     }
 
-    /// Stops timed pushes of `page` for a while, if a thread needs it `now`, just after one.
-    pub(super) fn check_handover(&mut self, page: Pages, now: Micros) {
-        let time = self.time_in_phase(now);
-        let mut handed_over = self.timed_pushes.handed_over.iter();
-        if handed_over.any(|(pages, until)| pages.overlap(page) != 0 && time < *until) {
+    /// Stops timed pushes of `page` for a while, if a thread needs it after one in the same phase.
+    pub(super) fn check_handover(&mut self, page: Pages) {
+        let TimedPushes {
+            phase, handed_over, ..
+        } = &self.timed_pushes;
+        if *phase == self.phase && handed_over.iter().any(|it| it.overlap(page) != 0) {
             let block = self.blocks.of(page);
             block
                 .used_throughout
@@ -87,8 +86,7 @@ impl Cache {
             let refused = block.used_throughout.get(self.phase / REFUSAL_PHASES);
             let granted = request.with(request.pages.mask & !refused);
             if granted.pages.mask != 0 {
-                let until = time + request.delay / 2;
-                self.timed_pushes.handed_over.push((granted.pages, until));
+                self.timed_pushes.handed_over.push(granted.pages);
                 self.queue.push(granted);
             }
         }

@@ -25,6 +25,7 @@ use std::collections::VecDeque;
 
 use plurix_wire::mutant::{self, Mutant};
 
+use super::timed_push::DELAY_MIN;
 use crate::{Access, ByAccess, Micros, Phase};
 
 /// Maximum number of rules per block.
@@ -39,8 +40,9 @@ pub(super) struct Moment {
     /// The position in the program at which the `phase` begins.
     pub(super) position: u64,
     pub(super) phase: Phase,
-    /// Whether the pages leave before the threads run in that phase.
-    pub(super) is_at_barrier: bool,
+    /// For how long the threads have computed in that phase, or `None` if the pages leave at the
+    /// barrier before it.
+    pub(super) time: Option<Micros>,
 }
 
 /// The pages that were lost in one phase, which began at a position in the program.
@@ -54,6 +56,8 @@ struct Loss {
     unreadable: u64,
     /// The pages whose latest loss was at the barrier before the phase.
     at_barrier: u64,
+    /// The [time](Moment::time) of the latest other loss.
+    time: Micros,
 }
 
 /// The pages in `mask` need `access` again `distance` phases after they are lost at `position`.
@@ -199,7 +203,7 @@ impl History {
         for rule in &mut self.rules {
             let lost_of_rule = rule.mask & lost[rule.access];
             // A page returns only once per phase, or two nodes could push it back and forth.
-            let is_in_time = rule.distance > 0 || moment.is_at_barrier;
+            let is_in_time = rule.distance > 0 || moment.time.is_none();
             if rule.position == moment.position && is_in_time && lost_of_rule != 0 {
                 let prediction = rule.apply(lost_of_rule, moment.phase);
                 self.checked |= prediction.checked;
@@ -218,13 +222,14 @@ impl History {
     /// whereas `unreadable` keeps all pages that have lost read access.
     fn record_loss(&mut self, lost: ByAccess<u64>, moment: Moment) {
         let (position, phase) = (moment.position, moment.phase);
-        let at_barrier = if moment.is_at_barrier { lost.write } else { 0 };
+        let at_barrier = if moment.time.is_none() { lost.write } else { 0 };
         match self.losses.last_mut() {
             Some(last) if (last.phase, last.position) == (phase, position) => {
                 last.unused.read |= lost.read;
                 last.unused.write |= lost.write;
                 last.unreadable |= lost.read;
                 last.at_barrier = last.at_barrier & !lost.write | at_barrier;
+                last.time = moment.time.unwrap_or(last.time);
             }
             _ => self.losses.push(Loss {
                 position,
@@ -232,6 +237,7 @@ impl History {
                 unused: lost,
                 unreadable: lost.read,
                 at_barrier,
+                time: moment.time.unwrap_or(0),
             }),
         }
     }
@@ -249,16 +255,20 @@ impl History {
         let distance = phase.saturating_sub(loss.phase);
         let has_lost_read_access = loss.unreadable & page != 0;
         let was_lost_at_barrier = loss.at_barrier & page != 0;
+        let was_lost_early = loss.time <= first_use.delay.max(DELAY_MIN);
         self.set_used(page, access);
 
         let is_late = first_use.delay > 0;
         if distance == 0 && !was_lost_at_barrier {
-            // Another node has needed the page before this use, so a push at the barrier is futile.
-            if is_late {
-                self.remove_from_rules(page, access, |it| {
-                    it.delay == 0 && it.used_in + it.distance == phase
-                });
+            // After a later loss, the threads may have used the page before, as in a reduction.
+            if was_lost_early {
+                self.withdraw_push(page, first_use);
             }
+            return;
+        }
+
+        // The timed push has come too late, but one at the barrier has proved to be futile.
+        if !is_late && self.has_timed_rule(page, access, position, distance) {
             return;
         }
 
@@ -283,6 +293,34 @@ impl History {
             // The page's owner has no timed rule, which would compete with those of the readers.
             self.add_to_rule(page, first_use, position, distance);
         }
+    }
+
+    /// Stops pushing `page` at the barrier before `next_use`, because another node has taken it
+    /// first. In a short phase, a page for writing then follows that node's arrival instead.
+    fn withdraw_push(&mut self, page: u64, next_use: Use) {
+        let Use { access, phase, .. } = next_use;
+        let has_pushed = |it: &Rule| it.delay == 0 && it.used_in + it.distance == phase;
+        if next_use.delay > 0 {
+            self.remove_from_rules(page, access, has_pushed);
+        } else if access == Access::Write
+            && let Some(rule) = (self.rules.iter_mut())
+                .find(|it| it.access == access && it.mask & page != 0 && has_pushed(it))
+        {
+            rule.mask &= !page;
+            let (position, distance) = (rule.position, rule.distance);
+            let delay = DELAY_MIN;
+            self.add_to_rule(page, Use { delay, ..next_use }, position, distance);
+        }
+    }
+
+    /// Returns whether `page` gets a timed push for `access`, `distance` phases after its loss at
+    /// `position`.
+    fn has_timed_rule(&self, page: u64, access: Access, position: u64, distance: Phase) -> bool {
+        self.rules.iter().any(|rule| {
+            (rule.position, rule.distance, rule.access) == (position, distance, access)
+                && rule.delay > 0
+                && rule.mask & page != 0
+        })
     }
 
     /// Returns whether a rule states that `page` is read `distance` phases after its loss at
@@ -398,6 +436,12 @@ impl History {
             .fold(0, |all, it| all | it.unused[access])
     }
 
+    /// Returns the pages that were lost in the middle of `phase`, and have not been written since.
+    pub(super) fn lost_during(&self, phase: Phase) -> u64 {
+        let loss = self.losses.iter().find(|it| it.phase == phase);
+        loss.map_or(0, |it| it.unused.write & !it.at_barrier)
+    }
+
     /// Returns the pages that were lost in the same phase as the page in `mask`, if they have not
     /// had an `access` since.
     pub(super) fn lost_together_with(&self, mask: u64, access: Access) -> Option<u64> {
@@ -473,7 +517,7 @@ mod tests {
             let moment = Moment {
                 position: 7,
                 phase,
-                is_at_barrier: true,
+                time: None,
             };
             let predicted = history.on_loss(0b1111, Access::Read, moment);
             let mask = predicted.iter().map(|it| it.mask).sum();

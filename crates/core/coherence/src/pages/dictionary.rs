@@ -108,11 +108,11 @@ fn changed_lines(old: &[u8], new: &[u8]) -> u64 {
         old.as_chunks::<LINE_BYTES>().0,
         new.as_chunks::<LINE_BYTES>().0,
     );
-    // The first byte decides most cases without a comparison of the whole cache line.
+    // The first word decides most cases without a comparison of the whole cache line.
     let changes = old
         .iter()
         .zip(new)
-        .map(|(old, new)| old[0] != new[0] || old != new);
+        .map(|(old, new)| old.first_chunk::<8>() != new.first_chunk() || old != new);
     changes.rfold(0, |mask, has_changed| mask << 1 | u64::from(has_changed))
 }
 

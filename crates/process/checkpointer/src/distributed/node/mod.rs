@@ -350,7 +350,7 @@ impl Node {
             // thread counts as computing until it is sampled again.
             thread.is_spinning = false;
             self.cache.on_spin_loop(fault.address);
-        } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {
+        } else if self.cache.is_read_repeatedly(fault.address) && fault.access == Access::Read {
             // A read of a page that bounces between nodes may be in a spin loop too. Finding out is
             // slow, so `examine_possible_spin_faults` does it after the request has been sent.
             self.sampler.possible_spin_faults.push(fault);
