@@ -14,7 +14,7 @@ const CONTEXT: usize = 6;
 /// Number of arrivals that are remembered.
 const ARRIVALS: usize = 5;
 /// The call site that marks a join.
-const JOIN_SITE: u64 = 0;
+pub(super) const JOIN_SITE: u64 = 0;
 
 #[derive(Debug)]
 struct Arrival {

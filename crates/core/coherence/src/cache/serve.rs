@@ -355,3 +355,38 @@ impl Cache {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::NO_OPTIONAL_PAGES;
+    use crate::cache::arrivals::JOIN_SITE;
+    use crate::cache::testing::Cluster;
+
+    /// Returns whether the pages in `mask`, which the next region needs, leave at a join.
+    fn leave_at_join(mask: u64) -> bool {
+        let mut cluster = Cluster::new();
+        let pages = Pages { block: 0, mask };
+        cluster.pass_barrier();
+        for address in pages.addresses() {
+            cluster.access(0, address, Access::Write);
+        }
+        cluster.caches[0].route_request(Request {
+            requester: 1,
+            pages,
+            optional: NO_OPTIONAL_PAGES,
+            claim: Claim::Read,
+            phase: cluster.phase + 2,
+            delay: 0,
+            age: Request::OLDEST_AGE,
+        });
+        cluster.site = JOIN_SITE;
+        cluster.arrive(0);
+        cluster.caches[1].is_mapped(pages.start(), Access::Read)
+    }
+
+    #[test]
+    fn only_a_large_transfer_gets_a_message_of_its_own_at_a_join() {
+        assert_eq!([0b11, u64::MAX].map(leave_at_join), [false, true]);
+    }
+}

@@ -45,9 +45,11 @@ impl Frames for Zeros {
 
 /// Three caches whose messages take no time.
 pub(super) struct Cluster {
-    caches: [Cache; 3],
+    pub(super) caches: [Cache; 3],
     frames: Zeros,
-    phase: Phase,
+    pub(super) phase: Phase,
+    /// The call site of the next arrivals.
+    pub(super) site: u64,
     now: Micros,
 }
 
@@ -57,6 +59,7 @@ impl Cluster {
             caches: [0, 1, MEMORY].map(|id| Cache::new(id, Invalidation::Immediate)),
             frames: Zeros::default(),
             phase: 0,
+            site: 1,
             now: 0,
         }
     }
@@ -83,11 +86,11 @@ impl Cluster {
         }
     }
 
-    /// Makes `node` arrive at the next barrier, unless it has. The call site is always the same.
+    /// Makes `node` arrive at the next barrier, unless it has.
     pub(super) fn arrive(&mut self, node: usize) {
         let (cache, next) = (&mut self.caches[node], self.phase + 1);
         if cache.arrived_phase != Some(next) {
-            cache.on_arrival(next, 1);
+            cache.on_arrival(next, self.site);
             self.settle();
         }
     }

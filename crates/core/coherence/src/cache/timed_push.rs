@@ -129,13 +129,32 @@ mod tests {
     }
 
     #[test]
-    fn the_first_update_of_a_reduction_does_not_fault() {
+    fn a_reduction_costs_each_node_one_fault_in_any_order() {
+        for order in [[0, 1], [1, 0]] {
+            let faults = faults_of(|cluster| {
+                let mut faults = cluster.access(0, PAGE, Read) + cluster.access(1, PAGE, Read);
+                cluster.compute(1000);
+                for node in order {
+                    // A compare-and-swap loop loads the variable first.
+                    faults += cluster.access(node, PAGE, Read) + cluster.access(node, PAGE, Write);
+                    cluster.compute(10);
+                }
+                faults
+            });
+            assert!(faults < 2 * PHASES + CHECK_FAULTS, "{faults} faults");
+        }
+    }
+
+    #[test]
+    fn a_page_that_both_nodes_need_in_a_short_phase_follows_the_first_arrival() {
         let faults = faults_of(|cluster| {
-            let early = cluster.access(0, PAGE, Read) + cluster.access(1, PAGE, Read);
-            cluster.compute(1000);
-            let first_update = cluster.access(1, PAGE, Write);
-            cluster.access(0, PAGE, Write);
-            early + first_update
+            let early = cluster.access(0, PAGE, Read);
+            cluster.site = 2;
+            cluster.arrive(0);
+            let late = cluster.access(1, PAGE, Write);
+            cluster.pass_barrier();
+            cluster.site = 1;
+            early + late + cluster.access(0, PAGE, Write)
         });
         assert!(faults < CHECK_FAULTS, "{faults} faults");
     }
