@@ -157,9 +157,9 @@ impl Cache {
 
     /// Returns the access to request for `fault`.
     ///
-    /// A reduction of floating-point numbers loads its variable before it replaces it, after another
-    /// node has done the same. A node therefore fetches a page for writing if it has lost it in the
-    /// middle of a phase, and has written it before. Once per phase limits the cost of a mistake.
+    /// A floating-point reduction loads its variable before it replaces it, after another node has
+    /// done the same. A node therefore fetches a page for writing if it has lost it in the middle
+    /// of a phase, and has written it before. It does so once per phase, in case it only reads.
     fn access_to_fetch(&mut self, fault: Fault) -> Access {
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
