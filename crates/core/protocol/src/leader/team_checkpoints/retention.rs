@@ -26,12 +26,15 @@ const LIVE_FRACTION_MIN: u64 = 2;
 const LIVE_PER_SUPERSEDED_MAX: u64 = 2;
 /// Number of shards per station above which the smallest ones are compacted.
 const SHARDS_PER_STATION_MAX: usize = 64;
+/// The end of the range of commits of a retired shard that is live again.
+const STILL_LIVE: CommitNumber = CommitNumber(u64::MAX);
 
 /// The reasons to retain shards that are not part of a team's latest checkpoint.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Retention {
-    /// The shards that were superseded in this term, with the commits at which they were live.
-    retired: BTreeMap<ShardRef, Range<CommitNumber>>,
+    /// The shards that were superseded in this term, with the commits at which they were live. A
+    /// shard has several ranges if its team has fallen back to the previous checkpoint.
+    retired: BTreeMap<ShardRef, Vec<Range<CommitNumber>>>,
     /// Teams that have started their next checkpoint. They no longer retain the previous one, so
     /// that the disks need space for only two.
     released: BTreeSet<TeamId>,
@@ -55,7 +58,16 @@ impl Retention {
         self.released.remove(&team);
         let live: BTreeSet<_> = after.iter().map(|it| it.shard).collect();
         for old in before.iter().filter(|it| !live.contains(&it.shard)) {
-            self.retired.insert(old.shard, old.added..number);
+            let ranges = self.retired.entry(old.shard).or_default();
+            let revived = ranges.pop_if(|range| range.end == STILL_LIVE);
+            ranges.push(revived.map_or(old.added, |range| range.start)..number);
+        }
+        for shard in &live {
+            if let Some(ranges) = self.retired.get_mut(shard)
+                && ranges.last().is_some_and(|range| range.end != STILL_LIVE)
+            {
+                ranges.push(number..STILL_LIVE);
+            }
         }
     }
 
@@ -74,9 +86,8 @@ impl Retention {
     /// Forgets the retired shards that are not needed and that no store `holds` any more.
     pub(super) fn prune(&mut self, holds: impl Fn(ShardRef) -> bool, cx: &Context) {
         if let Some(checkpoints) = &self.heap_checkpoints {
-            let is_needed = |live: &_| is_reachable(live, checkpoints, cx);
             self.retired
-                .retain(|it, live| is_needed(live) || holds(*it));
+                .retain(|it, live| is_reachable(live, checkpoints, cx) || holds(*it));
         }
     }
 
@@ -115,9 +126,11 @@ impl Retention {
 }
 
 /// Returns whether the heap can return to one of the commits in `live`.
-fn is_reachable(live: &Range<CommitNumber>, checkpoints: &[Stamp], cx: &Context) -> bool {
-    let is_checkpointed = checkpoints.iter().any(|it| live.contains(&it.number));
-    live.end > cx.stable() || is_checkpointed && !mutant::triggers(Mutant::DeleteNeededShard)
+fn is_reachable(live: &[Range<CommitNumber>], checkpoints: &[Stamp], cx: &Context) -> bool {
+    live.iter().any(|range| {
+        let is_checkpointed = checkpoints.iter().any(|it| range.contains(&it.number));
+        range.end > cx.stable() || is_checkpointed && !mutant::triggers(Mutant::DeleteNeededShard)
+    })
 }
 
 /// Returns the live pages of the shards that a team of `stations` should compact.
@@ -147,4 +160,36 @@ pub(super) fn pages_to_rewrite(shards: &[LiveShard], stations: usize) -> Vec<Pag
         .flat_map(|shard| &shard.ranges)
         .copied()
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix_wire::Rank;
+
+    use super::*;
+
+    #[test]
+    fn a_shard_is_not_live_between_its_replacement_and_a_fallback() {
+        let team = TeamId(1);
+        let id = ShardId {
+            team,
+            epoch: 1,
+            ordinal: 1,
+            rank: Rank(0),
+        };
+        let shard = ShardRef { id, checksum: 0 };
+        let live = [LiveShard {
+            shard,
+            added: CommitNumber(5),
+            pages: 0,
+            ranges: Vec::new(),
+        }];
+        let mut retention = Retention::default();
+        retention.on_commit(team, CommitNumber(6), &live, &[]);
+        retention.on_commit(team, CommitNumber(7), &[], &live);
+        retention.on_commit(team, CommitNumber(8), &live, &live);
+        retention.on_commit(team, CommitNumber(9), &live, &[]);
+        let expected = [5..6, 7..9].map(|it| CommitNumber(it.start)..CommitNumber(it.end));
+        assert_eq!(retention.retired[&shard], expected);
+    }
 }
