@@ -195,9 +195,6 @@ impl World {
     pub(crate) fn scrub_store(&mut self, index: usize) {
         let store = &mut self.team.stores.hosts[index];
         let Some(process) = &store.process else {
-            if !store.damaged.is_empty() {
-                self.schedule_after(self.plan.restart_delay, Event::ScrubStore(index));
-            }
             return;
         };
         for shard in process.shards.report().shards {

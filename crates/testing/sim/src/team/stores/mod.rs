@@ -169,6 +169,10 @@ impl World {
         for (connection, side) in std::mem::take(&mut store.half_open) {
             self.queue.push(self.now, Event::Closed(connection, side));
         }
+        // The new process does not know which shards were corrupt, until its scrubber reads them.
+        if !store.damaged.is_empty() {
+            self.schedule_after(self.plan.restart_delay, Event::ScrubStore(index));
+        }
         self.note_at(Lane::Store(index), "starts");
         self.tick_store(index)
     }
