@@ -139,7 +139,11 @@ mod tests {
                     faults += cluster.access(node, PAGE, Read) + cluster.access(node, PAGE, Write);
                     cluster.compute(10);
                 }
-                faults
+                // Serial code then stores the next region's arguments in the same page.
+                cluster.site = 2;
+                cluster.pass_barrier();
+                cluster.site = 1;
+                faults + cluster.access(0, PAGE, Write)
             });
             assert!(faults < 2 * PHASES + CHECK_FAULTS, "{faults} faults");
         }

@@ -26,7 +26,7 @@ pub(crate) use super::place::{Place, location_by};
 use super::record::{Change, ChangeKind, Event, Lease, Record};
 use crate::backup::BeforeImage;
 use crate::stat::{Attributes, Time, Version};
-use crate::{FileId, Location};
+use crate::{FileId, Location, Stat};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct NodeId(usize);
@@ -118,6 +118,17 @@ impl ChangeSet {
         }
         self.location(node)
             .or_else(|| self.taken_name(node).cloned())
+    }
+
+    /// Returns whether the job has created the file `id`, and another process may have written the
+    /// data that it has in the state `now`.
+    pub(crate) fn may_have_foreign_data(&self, id: FileId, now: &Stat) -> bool {
+        self.by_id.get(&id).is_some_and(|&node| {
+            let node = &self[node];
+            let is_suspect =
+                node.has_foreign_changes || self.author(node, now.version) != Author::Job;
+            node.is_new() && now.is_file() && !now.is_empty() && is_suspect
+        })
     }
 
     pub(crate) fn get(&self, id: FileId) -> Option<&Node> {
@@ -214,10 +225,16 @@ impl ChangeSet {
                 });
                 self.set_file_id(node, id);
             }
-            // Ignore events of unknown objects. They occur if the job keeps writing a file that it
-            // has both created and deleted in this epoch, which no rollback needs.
+            // The job may keep writing a file that it has both created and deleted. No rollback
+            // restores that file, but its version shows whether its backup has another's data.
             Record::Object(id, event) => {
-                if let Some(node) = self.find(id) {
+                let deleted = match event {
+                    Event::Claimed(..) | Event::Changing(_) | Event::Changed(_) => {
+                        self.by_id.get(&id).copied()
+                    }
+                    _ => None,
+                };
+                if let Some(node) = self.find(id).or(deleted) {
                     self.on_event(node, event);
                 }
             }

@@ -362,8 +362,12 @@ impl Scan {
                         location,
                         stat,
                     });
-                } else if let Some(last_name) = self.changes.location_of_foreign_data(backup.id) {
+                } else if self.changes.may_have_foreign_data(backup.id, &stat) {
                     // A new file is not restored, but this one has another process's data to save.
+                    // The log lacks that fact if the job has deleted the file in a later epoch.
+                    let logged_name = self.changes.location_of_foreign_data(backup.id);
+                    let former_name = backup.origin.map(|(_, it)| Location::default().child(it));
+                    let last_name = logged_name.or(former_name).unwrap_or(location.clone());
                     self.deleted_foreign_data.push(DeletedFile {
                         last_name,
                         backup: location,

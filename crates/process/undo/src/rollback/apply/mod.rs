@@ -254,13 +254,23 @@ impl Rollback<'_> {
 
     /// Copies each file that `--on-conflict roll-back` rolls back despite a conflict to
     /// `NAME.conflict-ID`, so that the changes of the other process are not lost.
+    ///
+    /// The copy is salvaged instead if the file's directory is missing, because the job has deleted
+    /// it or an interrupted rollback has moved it among the backups.
     fn copy_conflicting_files(&mut self) -> Result<()> {
+        let root = self.context.root;
         let whole_file = RangeSet::from(0..u64::MAX);
         for &id in &self.plan.forced_rollbacks {
             let (file, location) = self.open_object(id)?;
             let name = self.scan.name_for_user(id, &location);
-            self.copies
-                .set_aside(&name, |copy| copy_sparse(&file, &whole_file, copy))?;
+            let has_directory = root.resolve(&name).with_file_name(".").is_dir();
+            if has_directory && !name.is_hidden() {
+                self.copies
+                    .set_aside(&name, |copy| copy_sparse(&file, &whole_file, copy))?;
+            } else {
+                let result = self.copies.salvage(&file, &name, &whole_file);
+                result.context(format_args!("preserve {}", root.describe(&name)))?;
+            }
         }
         Ok(())
     }
