@@ -51,6 +51,7 @@ use self::restore_fallback::Fallback;
 use self::state::Positions;
 pub(crate) use self::state::{Checkpoint, State};
 pub(crate) use self::thread::CheckpointThread;
+use self::upload::Summary;
 use crate::error::CheckpointError::{self, NotStored};
 use crate::pause_clock::PauseClock;
 use crate::shared_state::Shared;
@@ -205,7 +206,7 @@ impl Checkpointer {
         let upload = self
             .upload(station_count, expected_bytes)
             .inspect_err(|_| self.withdraw())?;
-        self.report_lost_time(&clocks);
+        self.report_lost_time(&clocks, &upload.summary);
         let committed = self.commit(upload.state);
         committed.inspect_err(|_| self.abandon())?;
         upload.summary.log(self.writer.store.count());
@@ -217,8 +218,12 @@ impl Checkpointer {
 
     /// Passes the time that the program loses to the checkpoint in progress to the schedule. That
     /// checkpoint has started at `clocks`.
-    fn report_lost_time(&mut self, clocks: &Clocks) {
-        if self.is_blocking() {
+    ///
+    /// Without a report, the schedule counts the checkpoint's whole duration. That is accurate for
+    /// distributed threads: each station uploads and stores pages on cores that the threads need,
+    /// and the other threads wait for the displaced ones.
+    fn report_lost_time(&mut self, clocks: &Clocks, upload: &Summary) {
+        if self.is_blocking() || upload.stations > 1 {
             return;
         }
         let pauses = clocks.paused_since(self.tracer.pause_clock().total());

@@ -56,6 +56,8 @@ pub(super) struct Summary {
     remote_bytes: u64,
     /// The total, without the pages whose contents were stored already.
     pub(super) uploaded: u64,
+    /// Number of stations that have uploaded pages.
+    pub(super) stations: usize,
     pause: Duration,
     start: Instant,
 }
@@ -136,6 +138,7 @@ impl Checkpointer {
             forked,
             remote_bytes,
             uploaded: precopied + sent_since_pause?,
+            stations,
             pause,
             start,
         };
