@@ -47,9 +47,18 @@ impl EarlyRequests {
         due
     }
 
-    /// Removes and returns the timed requests for `phase` whose delay is at most `passed`. Drops
-    /// those for earlier phases.
-    pub(super) fn take_timed(&mut self, phase: Phase, passed: Micros) -> Vec<Request> {
+    /// Removes and returns the timed requests for `phase` whose delay is at most `passed`. First
+    /// drops the requests for earlier phases, and the pages in the mask that `refused` returns for
+    /// their block, so that no timer is set for those.
+    pub(super) fn take_timed(
+        &mut self,
+        phase: Phase,
+        passed: Micros,
+        mut refused: impl FnMut(Pages) -> u64,
+    ) -> Vec<Request> {
+        for request in self.timed.iter_mut().filter(|it| it.phase == phase) {
+            request.pages.mask &= !refused(request.pages);
+        }
         self.timed
             .retain(|it| it.phase >= phase && it.pages.mask != 0);
         let is_due = |it: &mut Request| it.phase == phase && it.delay <= passed;

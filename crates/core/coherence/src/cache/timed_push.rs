@@ -81,14 +81,11 @@ impl Cache {
             time
         };
 
-        for request in self.early_requests.take_timed(self.phase, passed) {
-            let block = self.blocks.of(request.pages);
-            let refused = block.used_throughout.get(self.phase / REFUSAL_PHASES);
-            let granted = request.with(request.pages.mask & !refused);
-            if granted.pages.mask != 0 {
-                self.timed_pushes.handed_over.push(granted.pages);
-                self.queue.push(granted);
-            }
+        let period = self.phase / REFUSAL_PHASES;
+        let refused = |pages| self.blocks.of(pages).used_throughout.get(period);
+        for request in self.early_requests.take_timed(self.phase, passed, refused) {
+            self.timed_pushes.handed_over.push(request.pages);
+            self.queue.push(request);
         }
         let delay = self.early_requests.shortest_delay(self.phase)?;
 

@@ -11,7 +11,8 @@
 //! applications efficiently on an everything-shared SDSM", JPDC 2006).
 //!
 //! A rule for a late use of a page that another node needs earlier in the same phase has a delay.
-//! It causes a [timed push](super::timed_push).
+//! It causes a [timed push](super::timed_push). If the phase is shorter than that delay, the page
+//! follows the other node's arrival at the next barrier.
 //!
 //! Rules are learned only from faults. A lost page that comes back through read-ahead, or through a
 //! rule that is due for a check, therefore stays unmapped until a thread faults on it. A check
@@ -56,7 +57,7 @@ struct Loss {
     unreadable: u64,
     /// The pages whose latest loss was at the barrier before the phase.
     at_barrier: u64,
-    /// The [time](Moment::time) of the latest other loss.
+    /// The [time](Moment::time) of the latest loss within the phase, or zero if there is none.
     time: Micros,
 }
 

@@ -17,8 +17,9 @@ const PAGE: usize = PAGE_BYTES as usize;
 const LINE_BYTES: usize = 64;
 /// Number of pages that are remembered. It is prime, because arrays often have equal alignments.
 const SLOTS: usize = 251;
-/// Messages with more pages are not remembered. Those pages usually change completely.
-const REMEMBERED_PAGES_MAX: usize = 4;
+/// Messages with more pages bypass the dictionary. Their pages usually change completely, and
+/// comparing them would take longer than encrypting them.
+const PAGES_MAX: usize = 4;
 
 /// The pages that have recently been sent in one direction of a connection. It is a direct-mapped
 /// table of at most 1 MiB, in which all other pages count as zero.
@@ -37,9 +38,12 @@ impl Default for Dictionary {
 }
 
 impl Dictionary {
-    /// Compresses `contents`, unless that saves at most a quarter of their size. A packed value
-    /// must only be serialized.
+    /// Compresses `contents` of a few pages, unless that saves at most a quarter of their size. A
+    /// packed value must only be serialized.
     pub fn pack(&mut self, contents: &mut Contents) {
+        if is_large(contents) {
+            return;
+        }
         let changes =
             pages_of(contents).map(|(address, page)| changed_lines(self.get(address), page));
         let lines = Vec::from_iter(changes);
@@ -68,7 +72,9 @@ impl Dictionary {
             }
             contents.bytes = unpacked.into();
         }
-        self.remember(contents);
+        if !is_large(contents) {
+            self.remember(contents);
+        }
     }
 
     fn get(&self, address: u64) -> &[u8] {
@@ -79,15 +85,16 @@ impl Dictionary {
     }
 
     fn remember(&mut self, contents: &Contents) {
-        if contents.bytes.len() > REMEMBERED_PAGES_MAX * PAGE {
-            return;
-        }
         for (address, page) in pages_of(contents) {
             let slot = self.slots[slot_of(address)].get_or_insert_with(|| (address, page.into()));
             slot.0 = address;
             slot.1.copy_from_slice(page);
         }
     }
+}
+
+fn is_large(contents: &Contents) -> bool {
+    contents.bytes.len() > PAGES_MAX * PAGE
 }
 
 fn slot_of(address: u64) -> usize {
