@@ -82,3 +82,31 @@ impl EarlyRequests {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Claim;
+    use crate::cache::NO_OPTIONAL_PAGES;
+
+    #[test]
+    fn a_refused_request_needs_no_timer() {
+        let mut requests = EarlyRequests::default();
+        let request = |mask, delay| Request {
+            requester: 1,
+            pages: Pages { block: 0, mask },
+            optional: NO_OPTIONAL_PAGES,
+            claim: Claim::Write,
+            phase: 7,
+            delay,
+            age: Request::OLDEST_AGE,
+        };
+        requests.insert(request(0b01, 128));
+        requests.insert(request(0b11, 256));
+
+        let refused = |_| 0b01;
+        assert_eq!(requests.take_timed(7, 0, refused), []);
+        assert_eq!(requests.shortest_delay(7), Some(256));
+        assert_eq!(requests.take_timed(7, 256, refused), [request(0b10, 256)]);
+    }
+}
