@@ -228,6 +228,13 @@ fn a_checkpoint_has_the_earlier_stores_of_another_process() {
 }
 
 #[test]
+fn a_checkpoint_does_not_keep_the_lock_of_a_process_that_has_exited() {
+    let sandbox = Sandbox::with_program("lock_at_exit.c", "");
+    let outcome = sandbox.start(&format!("{RUN} ../lock_at_exit")).finish();
+    outcome.assert_equals(&sandbox.native("../lock_at_exit"));
+}
+
+#[test]
 fn log_that_another_process_has_truncated_is_preserved() {
     let sandbox = Sandbox::with_program("undo.c", "");
     let mut run = sandbox.start(&format!("{RUN} --on-conflict roll-back ../undo writes"));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plurix::ProcessStats;
-use plurix_checkpointer::PAGE_BYTES;
+use plurix_checkpointer::{PAGE_BYTES, read_proc_file};
 
 /// Maximum number of processes in a report.
 const PROCESSES_MAX: usize = 32;
@@ -37,8 +37,7 @@ pub(crate) fn thread_cpu_time() -> Duration {
 /// Reads the name, the CPU time and the resident memory of process `pid` from `/proc/PID/stat`.
 /// Returns `None` if the process has exited.
 fn read_stats(pid: i32) -> Option<ProcessStats> {
-    let bytes = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
+    let text = read_proc_file(pid, "stat").ok()?;
     // The name is in parentheses, and may itself contain parentheses and blanks.
     let (_, from_name) = text.split_once('(')?;
     let (name, fields) = from_name.rsplit_once(") ")?;
@@ -68,7 +67,7 @@ impl JobMemory {
     pub(crate) fn measure() -> Self {
         let mut total = Self::default();
         for pid in plurix_checkpointer::processes() {
-            if let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status"))
+            if let Ok(status) = read_proc_file(pid, "status")
                 && let Some(resident) = status_bytes(&status, "\nVmRSS:")
                 && let Some(peak) = status_bytes(&status, "\nVmHWM:")
             {

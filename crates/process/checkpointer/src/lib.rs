@@ -31,6 +31,7 @@ pub mod distributed;
 mod error;
 mod files;
 mod image;
+mod inspection;
 mod memory;
 mod probe;
 mod procfs;
@@ -50,7 +51,7 @@ pub use plurix_undo::{
     Diverged, Files, History, LineOrder, OnConflict, Policy, RangeSet, Replay, Root, Unsynced,
 };
 pub use probe::{Probe, probe_host};
-pub use procfs::{path_of, processes};
+pub use procfs::{path_of, processes, read_text as read_proc_file};
 pub use sys::descriptors::duplicate as duplicate_descriptor;
 pub use sys::namespaces::{Isolation, Namespaces, enter_namespaces};
 pub use sys::termination_signals::redirect_stop_signals;

@@ -19,6 +19,7 @@ use procfs_core::FromRead;
 use procfs_core::process::{Stat, Status};
 
 use crate::error::{Context as _, Result};
+use crate::inspection::Inspection;
 use crate::sys::{Pid, namespaces};
 
 /// A thread of the companion whose descriptors the program may open. The kernel denies that for a
@@ -32,14 +33,19 @@ pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
     // larger buffer instead. The `take` limits nothing: it only hides the `File`, whose
     // `read_to_end` would spend system calls on asking for the size.
     let mut bytes = Vec::with_capacity(4096);
+    let _inspection = Inspection::begin(pid);
     fs::File::open(&path)
         .and_then(|file| file.take(u64::MAX).read_to_end(&mut bytes))
         .context(format_args!("read {path}"))?;
     Ok(bytes)
 }
 
-/// Reads `/proc/PID/NAME` as text.
-pub(crate) fn read_text(pid: Pid, name: &str) -> Result<String> {
+/// Reads `/proc/PID/NAME` as text. If that process of the job exits meanwhile, its parent learns of
+/// the exit only after the read.
+///
+/// # Errors
+/// If the file cannot be read, usually because the process has ended.
+pub fn read_text(pid: Pid, name: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&read(pid, name)?).into_owned())
 }
 

@@ -31,6 +31,7 @@ use crate::arch::{TABLE_BYTES, stub};
 use crate::distributed::RemotePages;
 use crate::error::{Context as _, Result};
 use crate::image::{Contents, Mapping};
+use crate::inspection::Inspection;
 use crate::sys::pagemap::{self, PageState, Query};
 use crate::sys::{self, Pid};
 use crate::tracer::{Events, RESERVED, Target, Tracee};
@@ -540,6 +541,7 @@ impl Space {
     /// scan. Unlike a scan, this does not write-protect them again, so the next scan still finds
     /// them. The result is only a hint for pre-copy, and may be incomplete.
     pub(super) fn find_written(&self, span: Range<u64>, mut visit: impl FnMut(Range<u64>)) {
+        let _inspection = Inspection::begin(self.pid);
         let query = Query {
             none_of: PAGE_IS_FILE,
             any_of: PAGE_IS_WRITTEN,
@@ -563,6 +565,7 @@ impl Space {
     /// Copies the `ranges` of this process's memory to `buffer`, which has their total size.
     /// Returns the unreadable pages, whose bytes are zero.
     pub(super) fn read(&self, ranges: &[Range<u64>], mut buffer: &mut [u8]) -> RangeSet {
+        let _inspection = Inspection::begin(self.pid);
         let mut unreadable = RangeSet::default();
         for batch in ranges.chunks(RANGES_PER_READ) {
             // Try the fast `process_vm_readv` first, but only for a paused process without forked

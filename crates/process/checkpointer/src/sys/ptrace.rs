@@ -179,16 +179,18 @@ pub(crate) fn wait(wait: Wait) -> io::Result<Option<(Pid, Stop)>> {
 /// callback can clean up before the parent reacts.
 pub(crate) fn wait_with_exit_hook(
     wait: Wait,
-    before_exit: impl FnOnce(Pid),
+    mut before_exit: impl FnMut(Pid),
 ) -> io::Result<Option<(Pid, Stop)>> {
-    let Some(event) = peek_event(libc::P_ALL, 0, wait)? else {
-        return Ok(None);
-    };
-    if let libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED = event.code {
-        before_exit(event.tid);
+    while let Some(event) = peek_event(libc::P_ALL, 0, wait)? {
+        if let libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED = event.code {
+            before_exit(event.tid);
+        }
+        // A stop disappears if its thread is killed after the peek.
+        if let Some(collected) = wait_for(event.tid, Wait::Never)? {
+            return Ok(Some(collected));
+        }
     }
-    // Now collect the same event.
-    wait_for(event.tid, Wait::Never)
+    Ok(None)
 }
 
 /// Returns whether the traced thread `tid` has a pending stop, without blocking. The stop is not

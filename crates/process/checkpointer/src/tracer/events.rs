@@ -12,6 +12,7 @@ use super::polling::Polling;
 use super::{Host, SPIN, Tasks};
 use crate::error::{Context as _, Error, Result};
 use crate::files::MappedDescriptions;
+use crate::inspection::Inspection;
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Stop, Wait};
@@ -73,25 +74,22 @@ impl Events {
         if let Some(tid) = self.only_thread {
             return Self::poll_thread(tid).context(WAIT);
         }
-        let event = if self.mapped.is_empty() {
-            ptrace::wait(wait)
-        } else {
-            // Our descriptors keep the process's `flock` locks held, so close them before its
-            // parent learns of the exit.
-            ptrace::wait_with_exit_hook(wait, |pid| self.mapped.release_all(pid))
-        };
+        let event = ptrace::wait_with_exit_hook(wait, |pid| self.release_mapped_files(pid));
         let event = event.context(WAIT)?;
         Ok(event.map(|(tid, stop)| (tid, self.on_collected(tid, stop))))
     }
 
+    /// Ends the companion's references to the files that process `pid` had mapped before its exit
+    /// or `execve`, because they keep the process's `flock` locks held.
+    fn release_mapped_files(&mut self, pid: Pid) {
+        self.mapped.release_all(pid);
+        Inspection::await_end(pid);
+    }
+
     /// Returns the event to report for a `stop` that has been collected from thread `tid`.
-    ///
-    /// After an exit or an `execve`, also closes the tracer's descriptors for the files that the
-    /// process had mapped. The tracer keeps those open (in `mapped`) so that checkpoints can prove
-    /// that no other process writes the files.
     fn on_collected(&mut self, tid: Pid, stop: Stop) -> Stop {
         if let Stop::Executed | Stop::Exited(_) | Stop::Killed(_) = stop {
-            self.mapped.release_all(tid);
+            self.release_mapped_files(tid);
         }
 
         // Checkpoints and signal handlers must find a thread in the program's own code. Checking
