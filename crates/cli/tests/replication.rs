@@ -325,6 +325,8 @@ fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
     flip_bit(&segments[0], |_| 8000);
     bank.wait_for_commits(100);
     servers.launch(damaged);
+    // The leader can list the server as caught up before it has even started.
+    servers.members[damaged].as_mut().unwrap().next_json();
     servers.wait_for_catch_up();
     bank.wait_for_commits(100);
     bank.finish();
