@@ -35,6 +35,9 @@ use crate::{Options, Report, panics};
 
 /// Number of commits that each station must complete after fault injection ends.
 pub(crate) const LIVENESS_COMMITS: u32 = 3;
+/// Maximum number of commits while faults are injected. A rare plan with fast links and busy
+/// stations makes over 100,000 in its virtual time, and would run for more than a quarter hour.
+const CHAOS_COMMITS_MAX: u64 = 20_000;
 /// Time limit of the liveness phase, in virtual time.
 const LIVENESS_TIMEOUT: Span = Span::from_millis(30_000);
 /// Idle time before the convergence check.
@@ -176,7 +179,7 @@ impl World {
             self.stats.events += 1;
             self.dispatch(event)?;
             self.check_history_if_full()?;
-            if self.faults_enabled() && self.mask.ends_chaos(self.stats.events) {
+            if self.faults_enabled() && self.must_end_chaos_early() {
                 self.heal();
             }
             if self.has_team() && self.is_team_done()? {
@@ -188,6 +191,13 @@ impl World {
             }
         }
         fail!(in progress::ORACLE, "deadlock: no events are pending")
+    }
+
+    /// Returns whether the faults end before the planned time: because the run is being shrunk, or
+    /// because it has become too long without the user asking for that.
+    fn must_end_chaos_early(&self) -> bool {
+        let is_too_long = self.min_commits == 0 && self.stats.commits >= CHAOS_COMMITS_MAX;
+        is_too_long || self.mask.ends_chaos(self.stats.events)
     }
 
     /// Returns whether faults are still being injected.
