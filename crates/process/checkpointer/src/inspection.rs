@@ -1,4 +1,4 @@
-//! Delays the news of a process's exit while another thread of the companion reads its memory.
+//! Delays the report of a process's exit while another thread of the companion reads its memory.
 //!
 //! Such a read keeps the address space alive, and so does one of `smaps`, `stat` or `status` in
 //! `/proc`. If the process exits meanwhile, its mapped files stay open until the read ends. Its

@@ -219,9 +219,9 @@ impl Checkpointer {
     /// Passes the time that the program loses to the checkpoint in progress to the schedule. That
     /// checkpoint has started at `clocks`.
     ///
-    /// Without a report, the schedule counts the checkpoint's whole duration. That is accurate for
-    /// distributed threads: each station uploads and stores pages on cores that the threads need,
-    /// and the other threads wait for the displaced ones.
+    /// Without a report, the schedule counts the checkpoint's whole duration. That is an upper
+    /// bound, and a close one for distributed threads: each station uploads and stores pages on
+    /// cores that the threads need, and the other threads wait for the displaced ones.
     fn report_lost_time(&mut self, clocks: &Clocks, upload: &Summary) {
         if self.is_blocking() || upload.stations > 1 {
             return;
