@@ -29,6 +29,8 @@ const SOURCES: [(&str, &str); 2] = [
 ];
 /// The text with which `plurix run` reports that it has kept the work before a failure.
 const RESTORED: &str = "restored the program from checkpoint";
+/// The size of the input that measures the machine's speed, relative to the final one.
+const CALIBRATION_SHARE: f64 = 0.25;
 
 /// A program with its input. All commands are shell scripts.
 struct Application {
@@ -40,7 +42,7 @@ struct Application {
     prepare: &'static str,
     /// Runs the program with `$THREADS` threads. Its standard output goes to the file `output`.
     script: &'static str,
-    /// The value of `$N` with which two threads take about a second.
+    /// The value of `$N` with which two threads take about a second on a typical machine.
     units_per_second: f64,
     /// Prints what must be the same as after a native run.
     result: &'static str,
@@ -54,7 +56,10 @@ impl Application {
             eprintln!("{SKIPPED}{} needs `{}` to succeed", self.name, self.probe);
             return Ok(Vec::new());
         }
-        let instance = Instance::prepare(self, plan.scale.choose(1.0, 15.0, 50.0))?;
+        let instance = match plan.scale.choose(None, Some(15.0), Some(52.0)) {
+            Some(seconds) => Instance::calibrate(self, seconds)?,
+            None => Instance::prepare(self, self.units_per_second)?,
+        };
         let rounds = repeat(plan.pairs.min(3), || instance.run_round())?;
         let expected = &rounds[0].result;
         let distributed = median(rounds.iter().map(|it| it.distributed));
@@ -99,15 +104,26 @@ struct Instance<'a> {
 }
 
 impl<'a> Instance<'a> {
-    /// Creates an input with which two native threads take about `seconds`.
-    fn prepare(application: &'a Application, seconds: f64) -> Result<Self> {
+    /// Creates an input with which two native threads take about `seconds` on this machine. Its
+    /// size is extrapolated from a shorter run.
+    fn calibrate(application: &'a Application, seconds: f64) -> Result<Self> {
+        let units = application.units_per_second * seconds * CALIBRATION_SHARE;
+        let sample = Self::prepare(application, units)?;
+        let units = sample.units as f64 * seconds / sample.run_natively(STATIONS)?.0;
+        // The sample's hosts have the same addresses as the new ones.
+        drop(sample);
+        Self::prepare(application, units)
+    }
+
+    /// Creates an input of size `units`, rounded up.
+    fn prepare(application: &'a Application, units: f64) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         for (name, text) in SOURCES {
             fs::write(directory.path().join(name), text)?;
         }
         let instance = Self {
             application,
-            units: (application.units_per_second * seconds).ceil() as u64,
+            units: units.ceil() as u64,
             hosts: Hosts::new(directory.path())?,
             plurix: fs::canonicalize(find_executable()?)?,
             directory,
