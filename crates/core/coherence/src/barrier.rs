@@ -126,6 +126,13 @@ impl Barrier {
         self.lowest(None)
     }
 
+    /// Returns the latest phase that all other nodes are known to have arrived at.
+    #[must_use]
+    pub fn others_arrived(&self) -> Phase {
+        let phases = self.neighbors.iter().map(|it| it.received);
+        phases.min().unwrap_or(Phase::MAX)
+    }
+
     /// Returns the lowest phase of this node and of its neighbors, `except` one.
     fn lowest(&self, except: Option<NodeId>) -> Phase {
         let others = self.neighbors.iter().filter(|it| Some(it.node) != except);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Access, Micros, NodeId, Pages, Phase, Request};
+use crate::{Access, Claim, Micros, NodeId, Pages, Phase, Request};
 
 #[derive(Debug, Default)]
 pub(super) struct EarlyRequests {
@@ -47,6 +47,16 @@ impl EarlyRequests {
         due
     }
 
+    /// Returns the size of the pages that nodes other than `own_id` have requested for the start
+    /// of `phase`, in bytes.
+    pub(super) fn bytes_for_others(&self, phase: Phase, own_id: NodeId) -> usize {
+        let blocks = self.schedule.range((phase, 0)..=(phase, u64::MAX));
+        let requests = blocks.filter_map(|(_, block)| self.by_block.get(block));
+        let is_push = |it: &&Request| it.phase == phase && it.requester != own_id;
+        let pushes = requests.flatten().filter(is_push);
+        pushes.map(|it| it.pages.bytes()).sum()
+    }
+
     /// Removes and returns the timed requests for `phase` whose delay is at most `passed`. First
     /// drops the requests for earlier phases, and the pages in the mask that `refused` returns for
     /// their block, so that no timer is set for those.
@@ -63,6 +73,30 @@ impl EarlyRequests {
             .retain(|it| it.phase >= phase && it.pages.mask != 0);
         let is_due = |it: &mut Request| it.phase == phase && it.delay <= passed;
         Vec::from_iter(self.timed.extract_if(.., is_due))
+    }
+
+    /// Returns a node that has made a timed request for writing `page` in `phase`.
+    pub(super) fn timed_writer(&self, page: Pages, phase: Phase) -> Option<NodeId> {
+        let request = self.timed.iter().find(|it| is_write_of(it, page, phase));
+        request.map(|it| it.requester)
+    }
+
+    /// Removes the delay from the request that [`timed_writer`](Self::timed_writer) has found, as
+    /// far as it concerns `page`.
+    pub(super) fn make_due(&mut self, page: Pages, phase: Phase) {
+        if let Some(request) = self
+            .timed
+            .iter_mut()
+            .find(|it| is_write_of(it, page, phase))
+        {
+            request.pages.mask &= !page.mask;
+            let due = Request {
+                pages: page,
+                delay: 0,
+                ..*request
+            };
+            self.timed.push(due);
+        }
     }
 
     /// Returns the shortest delay of the timed requests for `phase`.
@@ -83,10 +117,13 @@ impl EarlyRequests {
     }
 }
 
+fn is_write_of(request: &Request, page: Pages, phase: Phase) -> bool {
+    request.phase == phase && request.claim == Claim::Write && request.pages.overlap(page) != 0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Claim;
     use crate::cache::NO_OPTIONAL_PAGES;
 
     #[test]

@@ -107,7 +107,8 @@ impl Cache {
         // `group` has the faulting page and, during a sweep over memory, the pages ahead of it.
         let group = self.track_sweep_and_group(fault, &mapping);
         let computing_time = self.waits.on_fault(now);
-        let predicted_faults = self.train_predictors(fault, group, computing_time, now);
+        let is_final = self.observe_final_access(fault, now);
+        let predicted_faults = self.train_predictors(fault, group, is_final, computing_time, now);
 
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
@@ -120,19 +121,30 @@ impl Cache {
             block.map(frames, cached, Access::Read)?;
             self.prefetch(group, Claim::Read);
         } else {
-            self.wait_for_page(fault, group, &mapping, now);
+            self.wait_for_page(fault, group, &mapping, is_final, now);
         }
 
-        // Prefetch the pages that followed this fault last time.
-        self.prefetch_writes_first(predicted_faults);
+        // Prefetch the pages that followed this fault last time. Those after a final access are
+        // final too, so their owners may still need them.
+        if !is_final {
+            self.prefetch_writes_first(predicted_faults);
+        }
         Ok(())
     }
 
     /// Marks the thread of `fault` as waiting, and requests its page unless that is already on its
     /// way. The request includes the neighbors in `group`, and other pages of the address range
     /// `mapping`, which is the program's mapping around the fault. A fault that has to fetch its
-    /// page also feeds the detection of contention and thrashing.
-    fn wait_for_page(&mut self, fault: Fault, group: Pages, mapping: &Range<u64>, now: Micros) {
+    /// page also feeds the detection of contention and thrashing. The request for a
+    /// [final](super::join_wait) access may be deferred.
+    fn wait_for_page(
+        &mut self,
+        fault: Fault,
+        group: Pages,
+        mapping: &Range<u64>,
+        is_final: bool,
+        now: Micros,
+    ) {
         self.waits.by_thread.insert(fault.thread, fault);
 
         // The thread has moved on, so the page of its previous fault need not be retained for it.
@@ -147,8 +159,12 @@ impl Cache {
         if is_only_write_protected {
             self.request_unprotection(page, group, mapping);
         } else if !is_on_its_way {
+            if !is_final {
+                self.check_handover(page);
+            } else if self.try_to_defer_request(fault, now) {
+                return;
+            }
             let access = self.access_to_fetch(fault);
-            self.check_handover(page);
             self.update_contention(fault, now);
             self.update_thrashing(page);
             self.fetch(Fault { access, ..fault }, group, mapping);
@@ -160,7 +176,7 @@ impl Cache {
     /// A floating-point reduction loads its variable before it replaces it, after another node has
     /// done the same. A node therefore fetches a page for writing if it has lost it in the middle
     /// of a phase, and has written it before. It does so once per phase, in case it only reads.
-    fn access_to_fetch(&mut self, fault: Fault) -> Access {
+    pub(super) fn access_to_fetch(&mut self, fault: Fault) -> Access {
         let page = Pages::at(fault.address);
         let block = self.blocks.of(page);
         let lost = block.history.lost_during(self.phase);
@@ -200,13 +216,15 @@ impl Cache {
 
     /// Learns from `fault` if it is the first use of a page since another node took that page.
     /// `group` has the faulting page and the neighbors that are fetched with it.
-    /// `computing_time` is how long the threads have computed before the fault.
+    /// `computing_time` is how long the threads have computed before the fault. A
+    /// [final](super::join_wait) access counts for the next phase.
     ///
     /// Returns the faults that followed this one last time, so that their pages can be prefetched.
     fn train_predictors(
         &mut self,
         fault: Fault,
         group: Pages,
+        is_final: bool,
         computing_time: Micros,
         now: Micros,
     ) -> Vec<(Pages, Access)> {
@@ -237,6 +255,9 @@ impl Cache {
             timing: self.timing_of(page, access, delay),
         };
         let history = &mut self.blocks.of(page).history;
+        if is_final {
+            history.on_fault(page.mask, first_use.at_next_barrier());
+        }
         for address in group.addresses() {
             history.on_fault(Pages::at(address).mask, first_use);
         }

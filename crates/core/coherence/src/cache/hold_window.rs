@@ -24,13 +24,6 @@ struct Window {
     end: Option<Micros>,
 }
 
-impl Window {
-    /// Starts the window at `now` unless it is already running, and returns its end.
-    fn start_and_get_end(&mut self, now: Micros) -> Micros {
-        *self.end.get_or_insert(now + LENGTH[self.access])
-    }
-}
-
 impl HoldWindows {
     /// Opens a *hold window*: retains `page`, to which `thread` has just gained `access`, so that
     /// the thread can repeat its faulting instruction before another node takes the page. This
@@ -52,7 +45,8 @@ impl HoldWindows {
     /// Ends the windows that are over, or all of them if the threads are idle.
     pub(super) fn expire(&mut self, node_state: NodeState, now: Micros) {
         self.0.retain(|_, window| {
-            window.start_and_get_end(now) > now && node_state != NodeState::Idle
+            let end = *window.end.get_or_insert(now + LENGTH[window.access]);
+            end > now && node_state != NodeState::Idle
         });
     }
 
@@ -63,11 +57,27 @@ impl HoldWindows {
             .fold(0, |mask, window| mask | pages.overlap(window.page))
     }
 
-    /// Returns when the first window ends.
-    pub(super) fn deadline(&mut self, now: Micros) -> Option<Micros> {
-        self.0
-            .values_mut()
-            .map(|window| window.start_and_get_end(now))
-            .min()
+    /// Returns when the first window ends, or `now` if one has not started. The caller has read
+    /// that time before it has mapped the window's page.
+    pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
+        self.0.values().map(|it| it.end.unwrap_or(now)).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_starts_after_its_page_has_been_mapped() {
+        let (mut windows, page) = (HoldWindows::default(), Pages::at(0));
+        let (before_mapping, after_mapping) = (1000, 2000);
+        windows.open(1, page, Access::Write);
+        assert_eq!(windows.deadline(before_mapping), Some(before_mapping));
+
+        windows.expire(NodeState::Running, after_mapping);
+        assert_eq!(windows.held(page), page.mask);
+        let end = after_mapping + LENGTH.write;
+        assert_eq!(windows.deadline(after_mapping), Some(end));
     }
 }

@@ -23,6 +23,7 @@ mod early_requests;
 mod eviction;
 mod fault;
 mod hold_window;
+mod join_wait;
 mod lamport_clock;
 mod lease;
 mod pin;
@@ -54,6 +55,7 @@ use block_table::BlockTable;
 use contention::RecentLosses;
 use early_requests::EarlyRequests;
 use hold_window::HoldWindows;
+use join_wait::JoinWaits;
 use lamport_clock::LamportClock;
 use lease::Expiries;
 pub use pin::PinId;
@@ -74,7 +76,8 @@ const NO_OPTIONAL_PAGES: u64 = 0;
 /// When a node stops reading a page that it has given up. It affects only the speed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Invalidation {
-    /// Delayed for the pages that threads keep reading, except in spin loops.
+    /// Delayed for the pages that threads keep reading, except in spin loops, and for the pages of
+    /// reductions.
     #[default]
     Adaptive,
     /// Before the other node can write the page.
@@ -176,6 +179,7 @@ pub struct Cache {
     arrived_phase: Option<Phase>,
     arrivals: Arrivals,
     timed_pushes: TimedPushes,
+    join_waits: JoinWaits,
     /// Number of faults in the current phase.
     phase_faults: u64,
     /// Number of lost pages that have returned without a fault.
@@ -258,6 +262,7 @@ impl Cache {
     pub fn on_release<F: Frames>(&mut self, frames: &mut F, phase: Phase) -> Result<(), F::Error> {
         self.phase = phase;
         self.phase_faults = 0;
+        self.offer_loans();
         self.evict_outdated(frames)
     }
 
@@ -265,6 +270,10 @@ impl Cache {
     /// learns anything from another node by other means, such as the result of a system call.
     pub fn evict_outdated<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
         self.evict_lost(frames)?;
+        // The mutant is a deliberate bug that only mutation tests enable.
+        if !self.has_loans() || !mutant::triggers(Mutant::KeepLentPages) {
+            self.end_loans(frames)?;
+        }
         self.end_delays(frames)
     }
 
@@ -299,6 +308,7 @@ impl Cache {
             Message::Request(request) => {
                 // Advance the Lamport clock, which orders the requests of all nodes.
                 self.clock.observe(request);
+                self.end_deferral_if_awaited(request);
                 // Queue the part for owned pages, and forward the rest towards its owners.
                 self.route_request(request);
             }
@@ -306,6 +316,7 @@ impl Cache {
             Message::Relay(request) => self.relay.on_request(request),
             Message::Invalidate(request) => {
                 self.clock.observe(request);
+                self.end_deferral_if_awaited(request);
                 self.invalidations.push((sender, request));
             }
             Message::Supply(supply) => {
@@ -401,6 +412,7 @@ impl Cache {
         self.thrashing.try_to_end_slice();
         self.hold_windows.expire(node_state, now);
 
+        let deferral_end = self.advance_join_waits(now);
         let next_timed_request = self.queue_timed_requests(now);
         let has_more_to_serve = self.pin_and_serve(frames, now, send_budget)?;
 
@@ -411,6 +423,8 @@ impl Cache {
         }
         let deadlines = [
             has_more_to_serve.then_some(now),
+            deferral_end,
+            self.expire_loans(frames, now)?,
             next_timed_request,
             self.thrashing.deadline(),
             self.outdated.first().map(|it| it.until),
@@ -444,7 +458,7 @@ impl Cache {
 
     /// Returns when to retry the requests and invalidations that wait because this node keeps their
     /// pages for its own threads, or `None` if no timer applies.
-    fn retention_deadline(&mut self, now: Micros) -> Option<Micros> {
+    fn retention_deadline(&self, now: Micros) -> Option<Micros> {
         if self.queue.is_empty() && self.invalidations.is_empty() {
             return None;
         }

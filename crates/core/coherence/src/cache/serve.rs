@@ -20,7 +20,7 @@ use crate::{Access, Claim, Message, Micros, NodeId, Pages, Phase, Request};
 
 /// Smaller transfers wait for the fork's message, because one more message would cost more than
 /// their overlap with those of other nodes saves.
-const JOIN_PUSH_BYTES_MIN: usize = 64 << 10;
+pub(super) const JOIN_PUSH_BYTES_MIN: usize = 64 << 10;
 
 impl Cache {
     /// Routes a `request` of this or another cache. The part for pages that this cache owns is

@@ -3,8 +3,9 @@
 use std::convert::Infallible;
 use std::ops::Range;
 
+use super::arrivals::JOIN_SITE;
 use super::{Cache, Fault, Frames, Invalidation, NodeState};
-use crate::{Access, BLOCK_BYTES, Contents, MEMORY, Micros, Pages, Phase};
+use crate::{Access, BLOCK_BYTES, Contents, MEMORY, Message, Micros, Pages, Phase};
 
 /// The only mapping.
 pub(super) const ARRAY: Range<u64> = 0..32 * BLOCK_BYTES;
@@ -50,16 +51,23 @@ pub(super) struct Cluster {
     pub(super) phase: Phase,
     /// The call site of the next arrivals.
     pub(super) site: u64,
+    /// Number of requests and invalidations that have not been made in advance.
+    pub(super) round_trips: u64,
     now: Micros,
 }
 
 impl Cluster {
     pub(super) fn new() -> Self {
+        Self::with_invalidation(Invalidation::Immediate)
+    }
+
+    pub(super) fn with_invalidation(invalidation: Invalidation) -> Self {
         Self {
-            caches: [0, 1, MEMORY].map(|id| Cache::new(id, Invalidation::Immediate)),
+            caches: [0, 1, MEMORY].map(|id| Cache::new(id, invalidation)),
             frames: Zeros::default(),
             phase: 0,
             site: 1,
+            round_trips: 0,
             now: 0,
         }
     }
@@ -80,6 +88,9 @@ impl Cluster {
                 return deadlines.into_iter().min();
             }
             for (sender, receiver, message) in messages {
+                if let Message::Request(request) | Message::Invalidate(request) = message {
+                    self.round_trips += u64::from(!request.is_prediction());
+                }
                 let cache = self.caches.iter_mut().find(|it| it.id == receiver).unwrap();
                 let Ok(()) = cache.receive(&mut self.frames, sender, message, self.now);
             }
@@ -106,6 +117,24 @@ impl Cluster {
         self.settle();
     }
 
+    /// Makes node 1 complete a parallel region, after which it waits for the next fork.
+    pub(super) fn complete_region(&mut self) {
+        let fork = self.phase + 2;
+        self.caches[1].on_arrival(fork, self.site);
+        self.settle();
+        self.caches[0].set_others_arrived(fork);
+        self.settle();
+    }
+
+    /// Makes node 0 join node 1, which must have [completed](Self::complete_region) the region.
+    /// Serial code follows, until the next [barrier](Self::pass_barrier).
+    pub(super) fn join(&mut self) {
+        self.phase += 1;
+        self.caches[0].on_arrival(self.phase, JOIN_SITE);
+        let Ok(()) = self.caches[0].on_release(&mut self.frames, self.phase);
+        self.settle();
+    }
+
     /// Lets `duration` pass, in which the caches run only at their deadlines.
     pub(super) fn compute(&mut self, duration: Micros) {
         let end = self.now + duration;
@@ -119,16 +148,23 @@ impl Cluster {
     pub(super) fn access(&mut self, node: usize, address: u64, access: Access) -> u64 {
         let mut faults = 0;
         while !self.caches[node].is_mapped(address, access) {
-            let fault = Fault {
-                thread: 1,
-                address,
-                access,
-            };
-            let Ok(()) = self.caches[node].on_fault(&mut self.frames, fault, self.now);
-            self.settle();
+            self.begin_access(node, address, access);
             faults += 1;
             assert!(faults < FAULTS_MAX, "the access makes no progress");
         }
         faults
+    }
+
+    /// Makes the thread of `node` fault on `address`, unless that is mapped. Returns whether the
+    /// thread still waits after all messages have been delivered.
+    pub(super) fn begin_access(&mut self, node: usize, address: u64, access: Access) -> bool {
+        let fault = Fault {
+            thread: 1,
+            address,
+            access,
+        };
+        let Ok(()) = self.caches[node].on_fault(&mut self.frames, fault, self.now);
+        self.settle();
+        self.caches[node].is_waiting(fault.thread)
     }
 }

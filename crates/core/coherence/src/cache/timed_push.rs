@@ -15,22 +15,52 @@
 //!
 //! **Invariant**: no thread waits for a timed request, because the owner may drop it.
 
+use std::collections::BTreeMap;
+
 use super::Cache;
-use crate::{Micros, Pages, Phase};
+use crate::{Claim, Micros, Pages, Phase, Request};
 
 /// A shorter delay leaves too little time for the owner's use, or for the transfer.
 pub(super) const DELAY_MIN: Micros = 128;
 /// A node that has handed a page over too early keeps it for up to this many phases.
-const REFUSAL_PHASES: Phase = 1024;
+pub(super) const REFUSAL_PHASES: Phase = 1024;
+/// A handover also comes too early if another process has delayed the thread. Each one that does
+/// adds this penalty, and each handover subtracts one, so that rare ones do not reach the limit.
+const PENALTY: u8 = 4;
+const PENALTY_LIMIT: u8 = 10;
 
-/// The state of one phase.
 #[derive(Debug, Default)]
 pub(super) struct TimedPushes {
+    /// The phase to which `began_at` and `handed_over` refer.
     phase: Phase,
     /// The [computing time](super::waits::Waits::computing_time) at which the phase has begun.
     began_at: Micros,
     /// The pages that this node has handed over.
     handed_over: Vec<Pages>,
+    /// The penalties that are not zero, by the address of the page.
+    penalties: BTreeMap<u64, u8>,
+}
+
+impl TimedPushes {
+    fn on_handover(&mut self, pages: Pages) {
+        self.handed_over.push(pages);
+        for address in pages.addresses() {
+            if let Some(penalty @ 2..) = self.penalties.remove(&address) {
+                self.penalties.insert(address, penalty - 1);
+            }
+        }
+    }
+
+    /// Notes that a thread needs `page` in `phase`. Returns whether this node has too often handed
+    /// the page over before such a use.
+    fn on_use(&mut self, page: Pages, phase: Phase) -> bool {
+        if self.phase != phase || self.handed_over.iter().all(|it| it.overlap(page) == 0) {
+            return false;
+        }
+        let penalty = self.penalties.entry(page.start()).or_default();
+        *penalty = (*penalty + PENALTY).min(PENALTY_LIMIT);
+        *penalty == PENALTY_LIMIT
+    }
 }
 
 impl Cache {
@@ -38,11 +68,9 @@ impl Cache {
     pub(super) fn time_in_phase(&mut self, now: Micros) -> Micros {
         let time = self.waits.computing_time(now);
         if self.timed_pushes.phase != self.phase {
-            self.timed_pushes = TimedPushes {
-                phase: self.phase,
-                began_at: time,
-                handed_over: Vec::new(),
-            };
+            self.timed_pushes.phase = self.phase;
+            self.timed_pushes.began_at = time;
+            self.timed_pushes.handed_over.clear();
         }
         time.saturating_sub(self.timed_pushes.began_at)
     }
@@ -57,12 +85,9 @@ impl Cache {
         1 << latest.ilog2()
     }
 
-    /// Stops timed pushes of `page` for a while, if a thread needs it after one in the same phase.
+    /// Stops timed pushes of `page` for a while, if threads often need it later in that phase.
     pub(super) fn check_handover(&mut self, page: Pages) {
-        let TimedPushes {
-            phase, handed_over, ..
-        } = &self.timed_pushes;
-        if *phase == self.phase && handed_over.iter().any(|it| it.overlap(page) != 0) {
+        if self.timed_pushes.on_use(page, self.phase) {
             let block = self.blocks.of(page);
             block
                 .used_throughout
@@ -84,13 +109,26 @@ impl Cache {
         let period = self.phase / REFUSAL_PHASES;
         let refused = |pages| self.blocks.of(pages).used_throughout.get(period);
         for request in self.early_requests.take_timed(self.phase, passed, refused) {
-            self.timed_pushes.handed_over.push(request.pages);
+            self.timed_pushes.on_handover(request.pages);
+            // Unlike a timed request, that for a loan cannot be dropped, so it replaces a read.
+            if request.delay == 0 {
+                self.remove_queued_reads(request);
+            }
             self.queue.push(request);
         }
         let delay = self.early_requests.shortest_delay(self.phase)?;
 
         // The time stands still while a thread waits, and the end of that wait is a message.
         (self.waiting_threads() == 0).then(|| now + delay - time)
+    }
+
+    /// Removes the pages of a `write` request from the queued reads of the same requester.
+    fn remove_queued_reads(&mut self, write: Request) {
+        for read in &mut self.queue {
+            if read.requester == write.requester && read.claim == Claim::Read {
+                read.pages.mask &= !read.pages.overlap(write.pages);
+            }
+        }
     }
 }
 
@@ -123,6 +161,21 @@ mod tests {
             early + cluster.access(0, PAGE, Write)
         });
         assert!(faults < CHECK_FAULTS, "{faults} faults");
+    }
+
+    #[test]
+    fn an_occasional_delay_of_the_owner_does_not_end_the_pushes() {
+        const DELAYED_ONE_IN: u64 = 20;
+        let faults = faults_of(|cluster| {
+            if cluster.phase.is_multiple_of(DELAYED_ONE_IN) {
+                cluster.compute(600);
+            }
+            let early = cluster.access(1, PAGE, Write);
+            cluster.compute(1000);
+            early + cluster.access(0, PAGE, Write)
+        });
+        let limit = 4 * PHASES / DELAYED_ONE_IN + CHECK_FAULTS;
+        assert!(faults < limit, "{faults} faults");
     }
 
     #[test]

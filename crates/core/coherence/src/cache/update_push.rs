@@ -148,6 +148,18 @@ pub(super) struct Use {
     pub(super) timing: Timing,
 }
 
+impl Use {
+    /// Returns the same use at the start of the next phase.
+    pub(super) fn at_next_barrier(self) -> Self {
+        Self {
+            phase: self.phase + 1,
+            delay: 0,
+            timing: Timing::Prompt,
+            ..self
+        }
+    }
+}
+
 /// Pages that have been requested for a phase, and have not been supplied since.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Prediction {
@@ -435,6 +447,13 @@ impl History {
         self.losses
             .iter()
             .fold(0, |all, it| all | it.unused[access])
+    }
+
+    /// Returns the pages that were lost in `phase` or at the barrier before it, and have not had an
+    /// `access` since.
+    pub(super) fn lost_in(&self, phase: Phase, access: Access) -> u64 {
+        let losses = self.losses.iter().filter(|it| it.phase == phase);
+        losses.fold(0, |all, it| all | it.unused[access])
     }
 
     /// Returns the pages that were lost in the middle of `phase`, and have not been written since.

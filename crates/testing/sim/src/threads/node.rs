@@ -220,6 +220,7 @@ impl World {
             barrier.arrive(phase, arrival);
             cache.on_arrival(phase, site);
         }
+        cache.set_others_arrived(barrier.others_arrived());
         if barrier.released() > *released {
             *released = barrier.released();
             let is_complete = machine.threads.iter().all(|it| it.phase >= *released);

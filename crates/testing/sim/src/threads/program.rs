@@ -78,6 +78,13 @@ pub(super) fn generate(
             let compute = Operation::Compute(random.log_uniform(200..2000));
             body.extend([write(thread), compute, write(thread + 1)]);
         }
+        // As in a reduction, all threads read a page first, and change it last.
+        if plan.chance(25) && is_active {
+            let touch = |access| Operation::Access(2 * PAGE_BYTES + DATA, 1, access);
+            body.insert(0, touch(Access::Read));
+            let compute = Operation::Compute(random.log_uniform(200..2000));
+            body.extend([compute, touch(Access::Write)]);
+        }
         body
     }));
     let (count, has_joins) = (plan.pick(&[0, 12, 36]), plan.chance(50));

@@ -167,6 +167,7 @@ impl TeamBarrier {
             cache.on_arrival(phase, site);
         }
 
+        cache.set_others_arrived(member.barrier.others_arrived());
         if member.barrier.released() > member.handled_release {
             member.handled_release = member.barrier.released();
             cache.on_release(shadow, member.handled_release)?;
