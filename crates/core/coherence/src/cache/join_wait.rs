@@ -36,8 +36,10 @@ use crate::{Micros, Pages, Phase, Request};
 /// this many times as long before it. The measured time includes the handling of the fault.
 const FINAL_WITHIN: Micros = 400;
 const FINAL_RATIO_MIN: Micros = 3;
-/// A request is deferred for this long, plus twice the time that the phase has taken.
+/// Bounds of the time for which a request is deferred, which grows with the time that the phase has
+/// taken. A deferral saves only one round trip, so a long phase must not risk a long wait.
 const DEFERRAL_MIN: Micros = 1000;
+const DEFERRAL_MAX: Micros = 20_000;
 /// Maximum time for which a lent page stays readable.
 const LOAN_MAX: Micros = 8000;
 /// A failure multiplies the next suspension of its access, and each success takes one part in
@@ -270,7 +272,8 @@ impl Cache {
             return false;
         }
         if self.join_waits.deferred.is_empty() {
-            self.join_waits.deadline = now + DEFERRAL_MIN + 2 * self.time_in_phase(now);
+            let duration = DEFERRAL_MIN + 2 * self.time_in_phase(now);
+            self.join_waits.deadline = now + duration.min(DEFERRAL_MAX);
         }
         self.join_waits.deferred.push(fault);
         true
@@ -400,6 +403,23 @@ mod tests {
             cluster.complete_region();
         });
         assert!((1..10).contains(&deferrals), "{deferrals} deferrals");
+    }
+
+    #[test]
+    fn a_deferral_is_short_even_in_a_long_region() {
+        const MINUTE: Micros = 60_000_000;
+        let mut deferrals = 0;
+        round_trips_of(|cluster| {
+            cluster.compute(MINUTE);
+            if cluster.begin_access(0, PAGE, Write) {
+                deferrals += 1;
+                cluster.compute(DEFERRAL_MAX);
+            }
+            assert!(cluster.caches[0].is_mapped(PAGE, Write));
+            cluster.access(1, PAGE, Read);
+            cluster.complete_region();
+        });
+        assert!(deferrals > 0);
     }
 
     #[test]
