@@ -187,9 +187,11 @@ pub(crate) fn tealeaf(plan: &Plan) -> Result<Vec<Measurement>> {
         prepare: r#"printf '%s\n' '*tea' 'state 1 density=100 energy=0.0001' \
             'state 2 density=0.1 energy=25 geometry=rectangle xmin=0 xmax=1 ymin=1 ymax=2' \
             x_cells=2000 y_cells=2000 xmin=0 ymin=0 xmax=10 ymax=10 initial_timestep=0.004 \
-            end_step=4 max_iters=$N use_cg 'eps 1.0e-15' '*endtea' >tea.in"#,
-        // The program fails because it has no reference result for this input.
-        script: "cp ../tea.in . && touch tea.problems && { tealeaf || grep -q Actual output; }",
+            end_step=4 max_iters=$N use_cg 'eps 1.0e-15' check_result '*endtea' >tea.in
+            echo 2000 2000 4 1.0 >tea.problems"#,
+        // The program prints its result only to compare it with a reference. That reference is
+        // arbitrary here, so the program fails.
+        script: "cp ../tea.in ../tea.problems . && { tealeaf || grep -q Actual output; }",
         units_per_second: 20.0,
         result: "grep -o 'Actual.\\{12\\}' output",
         required_speed: Target::RatioAtLeast(0.75),
