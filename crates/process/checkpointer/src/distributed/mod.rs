@@ -61,9 +61,6 @@ pub use remote_node::{UploadEvent, UploadRequest, Uploader, check_host, serve};
 
 /// The node that runs in the home's companion.
 const HOME_NODE: NodeId = 0;
-/// Maximum time to poll for a reply instead of sleeping. Waking a sleeping core takes about as long
-/// as a round trip in a fast network.
-const SPIN: Micros = 1000;
 /// Number of bytes of pages that are supplied between two checks of the connections, unless that
 /// many are still queued.
 const SEND_BUDGET_BYTES: usize = 256 << 10;
@@ -116,8 +113,9 @@ impl Readiness {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Waiting {
     Sleep,
-    /// Polls for [`SPIN`] before it sleeps, because a core is idle anyway.
-    SpinFirst,
+    /// Polls until this time before it sleeps, because a core is idle anyway. Waking a sleeping
+    /// core takes about as long as a round trip in a fast network.
+    SpinUntil(Micros),
 }
 
 /// Waits until one of `fds` is ready or the `deadline` has passed, and returns for each whether it
@@ -129,7 +127,7 @@ fn wait(
 ) -> Result<Vec<Readiness>> {
     let is_any_ready = match waiting {
         Waiting::Sleep => false,
-        Waiting::SpinFirst => spin_until_ready(fds, deadline)?,
+        Waiting::SpinUntil(end) => spin_until_ready(fds, deadline.map_or(end, |it| it.min(end)))?,
     };
     if !is_any_ready {
         poll_until(fds, deadline)?;
@@ -137,10 +135,8 @@ fn wait(
     Ok(fds.iter().map(Readiness::of).collect())
 }
 
-/// Polls `fds` without sleeping, for [`SPIN`] or until the `deadline`, whichever ends first.
-/// Returns whether one of them has become ready.
-fn spin_until_ready(fds: &mut [PollFd<'_>], deadline: Option<Micros>) -> Result<bool> {
-    let end = (now() + SPIN).min(deadline.unwrap_or(Micros::MAX));
+/// Polls `fds` without sleeping until the time `end`. Returns whether one of them has become ready.
+fn spin_until_ready(fds: &mut [PollFd<'_>], end: Micros) -> Result<bool> {
     while now() < end {
         if poll_until(fds, Some(IMMEDIATELY))? > 0 {
             return Ok(true);

@@ -35,7 +35,7 @@ use plurix_coherence::{Access, Cache, Fault, Invalidation, Micros, NodeId};
 use rustix::event::{PollFd, PollFlags};
 
 use super::message::{Body, Envelope, ToHome};
-use super::{HOME_NODE, Offer, Waiting, earliest};
+use super::{HOME_NODE, Offer, Waiting, earliest, now};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::tracer::Events;
@@ -56,6 +56,11 @@ use thread::Threads;
 
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
+/// Maximum time for which an idle node polls for a reply instead of sleeping.
+const REPLY_SPIN: Micros = 1000;
+/// Maximum time for which it polls after a thread has reached an OpenMP barrier. That wait also
+/// includes the imbalance between the nodes. OpenMP runtimes spin for 3 to 200 ms by default.
+const BARRIER_SPIN: Micros = 20_000;
 const ACTION: &str = "control a thread";
 
 /// One node.
@@ -135,13 +140,12 @@ impl Node {
     /// chosen only if the node has threads, and they leave one of its CPUs idle.
     pub(super) fn waiting(&self) -> Waiting {
         let has_threads = !self.threads.by_tid.is_empty();
-        if has_threads
-            && self.threads.runnable(&self.cache).count() < self.scheduling.exclusive_cpus
-        {
-            Waiting::SpinFirst
-        } else {
-            Waiting::Sleep
+        let busy_cpus = self.threads.runnable(&self.cache).count();
+        if !has_threads || busy_cpus >= self.scheduling.exclusive_cpus {
+            return Waiting::Sleep;
         }
+        let at_barrier = self.threads.latest_arrival().map(|it| it + BARRIER_SPIN);
+        Waiting::SpinUntil(at_barrier.unwrap_or(0).max(now() + REPLY_SPIN))
     }
 
     /// Returns the number of the snapshot that still has pages.

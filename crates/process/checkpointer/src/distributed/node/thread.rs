@@ -203,6 +203,13 @@ impl Threads {
         self.unblocked(State::Running, cache)
     }
 
+    /// Returns when the last of the threads that wait at an OpenMP barrier has stopped there.
+    pub(super) fn latest_arrival(&self) -> Option<Micros> {
+        let threads = self.by_tid.values();
+        let waiting = threads.filter(|it| matches!(it.state, State::Synchronizing(_)));
+        waiting.map(|it| it.stopped_at).max()
+    }
+
     /// Adds the `elapsed` time to the node's statistics (`usage`), once for each thread. The time
     /// goes to the counter for what that thread is doing, such as waiting for a page of `cache`.
     pub(super) fn add_time(&mut self, usage: &mut Usage, cache: &Cache, elapsed: Micros) {
