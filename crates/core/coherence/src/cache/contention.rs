@@ -8,8 +8,10 @@ use std::collections::VecDeque;
 
 use crate::{Micros, Pages};
 
-/// A page is contended if the threads need it again after computing for no longer than this.
-const CONTENDED_WITHIN: Micros = 30;
+/// A page is contended if the threads need it again after computing for no longer than this. The
+/// time includes the switch to a thread and the report of its fault, which take more than 30 µs in
+/// some virtual machines.
+const CONTENDED_WITHIN: Micros = 100;
 /// Number of recent losses among which contended pages are looked for.
 const LOSSES: usize = 16;
 
