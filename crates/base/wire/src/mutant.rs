@@ -292,8 +292,6 @@ mutants! {
         AwaitTimedPush = "await-timed-push", one in 1;
         /// A fault before a join is deferred without a time limit.
         DeferUntilArrival = "defer-until-arrival", one in 1;
-        /// A lent page stays readable after the node has received newer data.
-        KeepLentPages = "keep-lent-pages", one in 1;
         /// A cache gives up a page although the page is pinned.
         IgnorePin = "ignore-pin", one in 1;
         /// An owner forgets a copy instead of invalidating it.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Access, Claim, Micros, NodeId, Pages, Phase, Request};
+use crate::{Access, Micros, NodeId, Pages, Phase, Request};
 
 #[derive(Debug, Default)]
 pub(super) struct EarlyRequests {
@@ -75,30 +75,6 @@ impl EarlyRequests {
         Vec::from_iter(self.timed.extract_if(.., is_due))
     }
 
-    /// Returns a node that has made a timed request for writing `page` in `phase`.
-    pub(super) fn timed_writer(&self, page: Pages, phase: Phase) -> Option<NodeId> {
-        let request = self.timed.iter().find(|it| is_write_of(it, page, phase));
-        request.map(|it| it.requester)
-    }
-
-    /// Removes the delay from the request that [`timed_writer`](Self::timed_writer) has found, as
-    /// far as it concerns `page`.
-    pub(super) fn make_due(&mut self, page: Pages, phase: Phase) {
-        if let Some(request) = self
-            .timed
-            .iter_mut()
-            .find(|it| is_write_of(it, page, phase))
-        {
-            request.pages.mask &= !page.mask;
-            let due = Request {
-                pages: page,
-                delay: 0,
-                ..*request
-            };
-            self.timed.push(due);
-        }
-    }
-
     /// Returns the shortest delay of the timed requests for `phase`.
     pub(super) fn shortest_delay(&self, phase: Phase) -> Option<Micros> {
         let of_phase = self.timed.iter().filter(|it| it.phase == phase);
@@ -117,13 +93,10 @@ impl EarlyRequests {
     }
 }
 
-fn is_write_of(request: &Request, page: Pages, phase: Phase) -> bool {
-    request.phase == phase && request.claim == Claim::Write && request.pages.overlap(page) != 0
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Claim;
     use crate::cache::NO_OPTIONAL_PAGES;
 
     #[test]

@@ -11,17 +11,12 @@
 //! node that has yet to use it. Examples are the variable of a reduction, and the page between two
 //! threads' parts of an array. Such an access is called *final*.
 //!
-//! The page of a reduction also has the region's arguments, which all threads read first. If only
-//! one other node uses it, the primary's node *lends* it: that node becomes the owner at the fork,
-//! while the local invalidation is [delayed](super). The page then moves with the two barrier
-//! messages alone.
-//!
 //! A *phase* is the interval between two barriers. A *position* in the program is
 //! [derived](super::arrivals) from the call sites of the latest barriers. Times within a phase
 //! exclude the waits for pages.
 //!
-//! **Invariant**: requests are deferred and lent pages stay readable for a bounded time, because
-//! the threads of two nodes may be waiting for each other instead of arriving.
+//! **Invariant**: requests are deferred for a bounded time, because the threads of two nodes may be
+//! waiting for each other instead of arriving.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +24,7 @@ use plurix_wire::mutant::{self, Mutant};
 
 use super::serve::JOIN_PUSH_BYTES_MIN;
 use super::timed_push::REFUSAL_PHASES;
-use super::{Cache, Fault, Frames, Invalidation, NO_OPTIONAL_PAGES};
+use super::{Cache, Fault, NO_OPTIONAL_PAGES};
 use crate::{Micros, Pages, Phase, Request};
 
 /// An access is final if the threads join at most this long after it, and have computed at least
@@ -40,8 +35,6 @@ const FINAL_RATIO_MIN: Micros = 3;
 /// taken. A deferral saves only one round trip, so a long phase must not risk a long wait.
 const DEFERRAL_MIN: Micros = 1000;
 const DEFERRAL_MAX: Micros = 20_000;
-/// Maximum time for which a lent page stays readable.
-const LOAN_MAX: Micros = 8000;
 /// A failure multiplies the next suspension of its access, and each success takes one part in
 /// `SUSPENSION_DECAY` from it. Suspensions thus stay short unless more than 2 % of the attempts
 /// fail. Checkpoints and other processes on the hosts cause fewer failures than that.
@@ -60,7 +53,7 @@ struct FinalAccess {
     /// The time in its phase at which the access has last been final.
     time: Micros,
     /// The first phase in which the access counts as final again after a *failure*: it has not been
-    /// final, or its deferral or loan has timed out.
+    /// final, or its deferral has timed out.
     suspended_until: Phase,
     /// Number of phases for which another failure suspends the access.
     next_suspension: Phase,
@@ -85,12 +78,7 @@ pub(super) struct JoinWaits {
     /// The faults whose requests are deferred, and when that ends at the latest.
     deferred: Vec<Fault>,
     deadline: Micros,
-    /// The lent pages that the threads can still read, and when that ends at the latest.
-    lent: Vec<Pages>,
-    lent_until: Micros,
-    /// When loans have last timed out.
-    loans_expired_at: Option<Micros>,
-    /// The latest phase in which a deferral or a loan has timed out.
+    /// The latest phase in which a deferral has timed out.
     timed_out_in: Option<Phase>,
     /// The latest phase that all other nodes are known to have arrived at.
     others_arrived: Phase,
@@ -156,12 +144,6 @@ impl Cache {
             return false;
         };
 
-        // A thread that faults as soon as a loan expires has probably been polling the old page.
-        let expired_at = self.join_waits.loans_expired_at;
-        if expired_at.is_some_and(|it| now <= it + FINAL_WITHIN) {
-            self.join_waits.timed_out_in = Some(phase);
-        }
-
         let key = (position, page.start());
         let time_in_phase = self.time_in_phase(now);
         self.thrashing.on_interruption(now);
@@ -180,82 +162,6 @@ impl Cache {
         let is_expected =
             access.is_some_and(|it| it.suspended_until <= phase && time_in_phase >= it.time / 2);
         is_expected && !self.has_large_push_at_join()
-    }
-
-    /// Returns the pages whose access is predicted to be final in the current phase.
-    fn final_pages(&self) -> Vec<Pages> {
-        let Some(position) = self.arrivals.position(self.phase) else {
-            return Vec::new();
-        };
-        let accesses = (self.join_waits.accesses).range((position, 0)..=(position, u64::MAX));
-        let expected = accesses.filter(|(_, it)| it.suspended_until <= self.phase);
-        Vec::from_iter(expected.map(|((_, address), _)| Pages::at(*address)))
-    }
-
-    /// Makes the timed requests due for the pages that this node can lend in the phase that begins.
-    pub(super) fn offer_loans(&mut self) {
-        if self.invalidation == Invalidation::Immediate {
-            return;
-        }
-        for page in self.final_pages() {
-            let Some(writer) = self.early_requests.timed_writer(page, self.phase) else {
-                continue;
-            };
-            let is_other_user =
-                |it: &Request| it.requester != writer && it.pages.overlap(page) != 0;
-            let has_other_copy = self.blocks.of(page).copies(|it| it != writer) & page.mask != 0;
-            if !has_other_copy && !self.queue.iter().any(is_other_user) {
-                self.early_requests.make_due(page, self.phase);
-            }
-        }
-    }
-
-    /// Keeps those pages readable that `request` takes at a fork, and that the threads will access
-    /// again before the join. Returns their mask. The pages must be mapped.
-    pub(super) fn lend(&mut self, request: Request, now: Micros) -> u64 {
-        let is_at_fork = request.is_prediction() && request.delay == 0;
-        if !is_at_fork
-            || request.phase != self.phase
-            || self.invalidation == Invalidation::Immediate
-        {
-            return 0;
-        }
-        let final_pages = self.final_pages().into_iter();
-        let lent = final_pages.fold(0, |mask, it| mask | request.pages.overlap(it));
-        if lent != 0 {
-            if self.join_waits.lent.is_empty() {
-                self.join_waits.lent_until = now + LOAN_MAX;
-            }
-            self.join_waits.lent.push(request.pages.with(lent));
-        }
-        lent
-    }
-
-    pub(super) fn has_loans(&self) -> bool {
-        !self.join_waits.lent.is_empty()
-    }
-
-    /// Evicts the lent pages.
-    pub(super) fn end_loans<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
-        let mut lent = self.join_waits.lent.drain(..);
-        lent.try_for_each(|pages| frames.evict(pages))
-    }
-
-    /// Evicts the lent pages if their time is over. Returns when to call this again.
-    pub(super) fn expire_loans<F: Frames>(
-        &mut self,
-        frames: &mut F,
-        now: Micros,
-    ) -> Result<Option<Micros>, F::Error> {
-        let join_waits = &mut self.join_waits;
-        if join_waits.lent.is_empty() {
-            return Ok(None);
-        }
-        if now < join_waits.lent_until {
-            return Ok(Some(join_waits.lent_until));
-        }
-        join_waits.loans_expired_at = Some(now);
-        self.end_loans(frames).map(|()| None)
     }
 
     /// Returns whether this node sends many pages when it joins. That transfer should overlap with
@@ -346,16 +252,14 @@ mod tests {
     /// Runs a parallel `region` with arguments in `PAGE` many times. Returns the number of round
     /// trips after the nodes have learned its pattern.
     fn round_trips_of(mut region: impl FnMut(&mut Cluster)) -> u64 {
-        let mut cluster = Cluster::with_invalidation(Invalidation::Adaptive);
+        let mut cluster = Cluster::new();
         for number in 0..2 * REGIONS {
             if number == REGIONS {
                 cluster.round_trips = 0;
             }
             cluster.access(0, PAGE, Write);
             cluster.pass_barrier();
-            if !cluster.caches[0].has_loans() {
-                cluster.access(0, PAGE, Read);
-            }
+            cluster.access(0, PAGE, Read);
             cluster.access(1, PAGE, Read);
             region(&mut cluster);
             cluster.join();

@@ -76,8 +76,7 @@ const NO_OPTIONAL_PAGES: u64 = 0;
 /// When a node stops reading a page that it has given up. It affects only the speed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Invalidation {
-    /// Delayed for the pages that threads keep reading, except in spin loops, and for the pages of
-    /// reductions.
+    /// Delayed for the pages that threads keep reading, except in spin loops.
     #[default]
     Adaptive,
     /// Before the other node can write the page.
@@ -262,7 +261,6 @@ impl Cache {
     pub fn on_release<F: Frames>(&mut self, frames: &mut F, phase: Phase) -> Result<(), F::Error> {
         self.phase = phase;
         self.phase_faults = 0;
-        self.offer_loans();
         self.evict_outdated(frames)
     }
 
@@ -270,10 +268,6 @@ impl Cache {
     /// learns anything from another node by other means, such as the result of a system call.
     pub fn evict_outdated<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
         self.evict_lost(frames)?;
-        // The mutant is a deliberate bug that only mutation tests enable.
-        if !self.has_loans() || !mutant::triggers(Mutant::KeepLentPages) {
-            self.end_loans(frames)?;
-        }
         self.end_delays(frames)
     }
 
@@ -424,7 +418,6 @@ impl Cache {
         let deadlines = [
             has_more_to_serve.then_some(now),
             deferral_end,
-            self.expire_loans(frames, now)?,
             next_timed_request,
             self.thrashing.deadline(),
             self.outdated.first().map(|it| it.until),

@@ -193,9 +193,7 @@ impl Cache {
         // caches add up to zero, so that no page is in transit.
         self.snapshot.in_transit += 1;
         let size = self.send_supply(request, Grant::Ownership { modified }, protected.contents);
-        let mapped = self.blocks.of(pages).mapped(Access::Read);
-        let lent = self.lend(request.with(lost & mapped), now);
-        self.invalidate_locally(frames, pages.with(lost), lent, now)?;
+        self.invalidate_locally(frames, pages.with(lost), now)?;
 
         // The threads have lost even read access to the pages that were mapped. Request those for
         // when they will probably be needed again.
@@ -245,13 +243,13 @@ impl Cache {
         let block = self.blocks.of(request.pages);
         let valid = request.pages.with(request.pages.mask & block.valid);
         let used = valid.mask & block.mapped(Access::Read);
-        self.invalidate_locally(frames, valid, 0, now)?;
+        self.invalidate_locally(frames, valid, now)?;
         self.on_loss(request.with(used), Access::Read, now);
         Ok(())
     }
 
     /// Marks the read-only `pages` as invalid, and removes them from the threads' memory
-    /// (`frames`), except those in the mask [`lent`](super::join_wait).
+    /// (`frames`).
     ///
     /// Depending on the invalidation policy, some stay readable for up to `INVALIDATION_DELAY`, and
     /// `evict_outdated` removes them later. That is still sequentially consistent, because they are
@@ -260,7 +258,6 @@ impl Cache {
         &mut self,
         frames: &mut F,
         pages: Pages,
-        lent: u64,
         now: Micros,
     ) -> Result<(), F::Error> {
         // This counter tracks how much memory the cache occupies.
@@ -268,7 +265,7 @@ impl Cache {
 
         // Valid pages may be only buffered. Only the mapped ones are in the frames.
         let block = self.blocks.of(pages);
-        let mapped = pages.mask & block.mapped(Access::Read) & !lent;
+        let mapped = pages.mask & block.mapped(Access::Read);
         let delayed = match self.invalidation {
             // Delay for the pages that the threads have read again right after losing them.
             Invalidation::Adaptive => mapped & block.invalidate_lazily,

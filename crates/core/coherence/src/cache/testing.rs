@@ -58,12 +58,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new() -> Self {
-        Self::with_invalidation(Invalidation::Immediate)
-    }
-
-    pub(super) fn with_invalidation(invalidation: Invalidation) -> Self {
         Self {
-            caches: [0, 1, MEMORY].map(|id| Cache::new(id, invalidation)),
+            caches: [0, 1, MEMORY].map(|id| Cache::new(id, Invalidation::Immediate)),
             frames: Zeros::default(),
             phase: 0,
             site: 1,

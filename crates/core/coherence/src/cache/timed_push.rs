@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use super::Cache;
-use crate::{Claim, Micros, Pages, Phase, Request};
+use crate::{Micros, Pages, Phase};
 
 /// A shorter delay leaves too little time for the owner's use, or for the transfer.
 pub(super) const DELAY_MIN: Micros = 128;
@@ -110,25 +110,12 @@ impl Cache {
         let refused = |pages| self.blocks.of(pages).used_throughout.get(period);
         for request in self.early_requests.take_timed(self.phase, passed, refused) {
             self.timed_pushes.on_handover(request.pages);
-            // Unlike a timed request, that for a loan cannot be dropped, so it replaces a read.
-            if request.delay == 0 {
-                self.remove_queued_reads(request);
-            }
             self.queue.push(request);
         }
         let delay = self.early_requests.shortest_delay(self.phase)?;
 
         // The time stands still while a thread waits, and the end of that wait is a message.
         (self.waiting_threads() == 0).then(|| now + delay - time)
-    }
-
-    /// Removes the pages of a `write` request from the queued reads of the same requester.
-    fn remove_queued_reads(&mut self, write: Request) {
-        for read in &mut self.queue {
-            if read.requester == write.requester && read.claim == Claim::Read {
-                read.pages.mask &= !read.pages.overlap(write.pages);
-            }
-        }
     }
 }
 
