@@ -58,8 +58,8 @@ use thread::Threads;
 const STOP_RETRY: Micros = 50;
 /// Maximum time for which an idle node polls for a reply instead of sleeping.
 const REPLY_SPIN: Micros = 1000;
-/// Maximum time for which it polls after a thread has reached an OpenMP barrier. That wait also
-/// includes the imbalance between the nodes. OpenMP runtimes spin for 3 to 200 ms by default.
+/// Maximum time for which an idle node polls after a thread has reached an OpenMP barrier. That
+/// wait includes the imbalance between the nodes. OpenMP runtimes also spin for milliseconds.
 const BARRIER_SPIN: Micros = 20_000;
 const ACTION: &str = "control a thread";
 
